@@ -44,10 +44,14 @@ from .machine.meta_state.quota_shares import first_shares
 from .raft.disk import Disk, RealDisk
 from .raft.disk_errors import DiskError, DiskFull
 from .raft.snapshots import groups_with_snapshots
+from .siblings import SERVICE_FILES, SUBDIRECTORIES, process_directories
 
 FORMATION_VERSION = 4
 VERSION_OF_LEVEL_1 = 3
 """The version of the formation file format that predates levels. The first release can read only this version."""
+VERSION_WITH_SIBLINGS = 5
+"""The version of the file in a directory that has those of further processes. Releases up to 0.7.0 would run process 1
+alone, so they must refuse it. The formation itself keeps its version, which the file has as ``formation_version``."""
 BUILT_IN_TENANT = 1
 FORMATION_FILE = "formation.json"
 IDENTITY_FILE = "identity"
@@ -58,6 +62,8 @@ JOURNAL_MARKER_FILE = "begun"
 CATCHING_UP_MARKER_FILE = "fresh"
 """A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
 caught up."""
+REMOVED_MARKER_FILE = "removed"
+"""A marker file in the directory of one of several processes whose node has been removed from the cluster."""
 CAUGHT_UP_PREFIX = "caught-up-"
 """The start of the name of a marker file. The rest is a group in which the node may vote although it is still fresh."""
 LAYOUT_PREFIX = "layout-"
@@ -71,6 +77,7 @@ VIRTUAL_NODES = 160
 class _Versioned(msgspec.Struct):
     version: int
     requires: int = OLDEST
+    formation_version: int | None = None
 
 
 class Formation(FormationFile, frozen=True):
@@ -242,11 +249,24 @@ def write_formation(formation: Formation, path: Path) -> None:
     Raises :class:`DiskFull` or :class:`DiskError`.
     """
     with closing(RealDisk(path.parent)) as disk:
-        disk.write_atomic(path.name, _encode_formation(formation))
+        disk.write_atomic(path.name, _encode_formation(formation, {}))
 
 
-def _encode_formation(formation: Formation) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(formation), indent=1)
+def _encode_formation(formation: Formation, overrides: dict[str, int]) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(msgspec.to_builtins(formation) | overrides), indent=1)
+
+
+def update_version(disk: Disk) -> None:
+    """Rewrite the formation file if the first further process has appeared, or the last one is removed or deleted."""
+    formation, _ = load_directory(disk)
+    stored = msgspec.json.decode(file_text(disk.read(FORMATION_FILE)), type=_Versioned)
+    if (stored.version == VERSION_WITH_SIBLINGS) != _has_siblings(disk):
+        disk.lock()
+        overwrite_formation(disk, formation)
+
+
+def _has_siblings(disk: Disk) -> bool:
+    return any(name in SUBDIRECTORIES and not disk.exists(f"{name}/{REMOVED_MARKER_FILE}") for name in disk.names())
 
 
 def read_formation(path: Path) -> Formation:
@@ -258,9 +278,11 @@ def _load_formation(read: Callable[[], bytes], path: str) -> Formation:
         raw = read()
     except (OSError, DiskError) as error:
         raise unreadable_error(path, _error_text(error)) from None
+    version = None
     with suppress(*DECODE_ERRORS):  # decode_formation reports these errors below
         header = msgspec.json.decode(file_text(raw), type=_Versioned)
-        if header.version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
+        version = header.formation_version if header.version == VERSION_WITH_SIBLINGS else header.version
+        if version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
             known = f"{VERSION_OF_LEVEL_1} and {FORMATION_VERSION}"
             raise FormationError(f"{path} has version {header.version}; this release reads versions {known}")
         if header.requires > NEWEST:
@@ -268,7 +290,7 @@ def _load_formation(read: Callable[[], bytes], path: str) -> Formation:
                 f"{path}: this cluster is at level {header.requires}, but this release supports at most {NEWEST}: "
                 "install the release that the other nodes run"
             )
-    return decode_formation(raw, path, Formation)
+    return msgspec.structs.replace(decode_formation(raw, path, Formation), version=version)
 
 
 def _error_text(error: Exception) -> str:
@@ -299,7 +321,7 @@ def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDi
     try:
         new_paths = [path for path in (directory, *directory.parents) if not path.exists()]
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not may_have_files and any(directory.iterdir()):
+        if not may_have_files and any(path.name not in SERVICE_FILES for path in directory.iterdir()):
             raise FormationError(f"{directory} is not empty; a new data directory must be empty")
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -327,7 +349,7 @@ def fill_directory(
     disk.write_atomic(IDENTITY_FILE, (joined or formation.node(node)).identity.encode())
     if joined is not None:
         disk.write_atomic(JOINED_FILE, msgspec.json.encode(joined))
-    disk.write_atomic(FORMATION_FILE, _encode_formation(formation))
+    overwrite_formation(disk, formation)
 
 
 def open_directory(directory: Path) -> RealDisk:
@@ -341,6 +363,25 @@ def open_directory(directory: Path) -> RealDisk:
     raise FormationError(
         f"cannot use data directory {directory}: {reason}; form a cluster first (holdfast node form) or use --join"
     )
+
+
+def node_directories(paths: Iterable[Path]) -> list[Path]:
+    """Return these data directories and those of their further processes, each once.
+
+    Leave out those of a service's processes that have never run or were removed, unless that is all of them.
+    """
+    found: dict[Path, Path] = {}
+    for path in paths:
+        used = [each for each in process_directories(path).values() if not _is_unused(each)]
+        found |= {each.resolve(): each for each in used or [path]}
+    return list(found.values())
+
+
+def _is_unused(directory: Path) -> bool:
+    with suppress(OSError):  # A directory that cannot be read must not pass for an empty one.
+        names = os.listdir(directory)
+        return REMOVED_MARKER_FILE in names or {FORMATION_FILE, JOURNAL_MARKER_FILE}.isdisjoint(names)
+    return False
 
 
 def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
@@ -453,8 +494,9 @@ def note_layout_version(disk: Disk, version: int) -> None:
 
 
 def overwrite_formation(disk: Disk, formation: Formation) -> None:
-    """Overwrite the formation file of an existing node, which keeps its identity."""
-    disk.write_atomic(FORMATION_FILE, _encode_formation(formation))
+    """Write the formation file of a node, which keeps its identity."""
+    versions = {"version": VERSION_WITH_SIBLINGS, "formation_version": formation.version}
+    disk.write_atomic(FORMATION_FILE, _encode_formation(formation, versions if _has_siblings(disk) else {}))
 
 
 def with_required_level(formation: Formation, level: int) -> Formation:

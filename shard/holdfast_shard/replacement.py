@@ -28,6 +28,7 @@ from .formation import (
     fill_directory,
     layout_version,
     load_directory,
+    node_directories,
     note_layout_version,
     open_directory,
     overwrite_formation,
@@ -186,8 +187,7 @@ def replace_node(
     """
     identity = secrets.token_hex(16)
     with ExitStack() as stack:
-        distinct = {path.resolve(): path for path in survivors}.values()
-        disks = [stack.enter_context(closing(open_directory(path))) for path in distinct]
+        disks = [stack.enter_context(closing(open_directory(path))) for path in node_directories(survivors)]
         replacement = Replacement(node, disks, identity)
         for disk in disks:
             disk.lock()

@@ -30,7 +30,7 @@ from holdfast_shard.raft.disk_errors import DiskError
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.recovery import JournalDamaged
 
-from ..formation import Formation, load_directory
+from ..formation import Formation, load_directory, node_directories
 from ..machine import ENVIRONMENT_ERRORS, META_GROUP, Genesis, LockMachine, Machine, NewerRelease
 from ..machine.base import parse_entry
 from ..machine.failures import tenant_of
@@ -38,6 +38,7 @@ from ..raft import LogDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
 from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore, groups_with_snapshots
+from ..siblings import SUBDIRECTORIES
 from .contents import BackupIndex
 from .decoding import read_globals, read_meta
 from .file import Backup, BackupUnusable, BackupWriter, Part
@@ -178,8 +179,9 @@ class _Directory:
                 "earlier release last ran (docs/upgrades/from-0.4-or-earlier.md#python-versions)"
             ) from None
         except JournalDamaged as error:
+            how = f" by moving it out of {self.path.parent}" if self.path.name in SUBDIRECTORIES else ""
             raise BackupUnusable(
-                f"cannot use {self.path}: {error.file} is damaged at byte {error.offset}; leave this directory out"
+                f"cannot use {self.path}: {error.file} is damaged at byte {error.offset}; leave this directory out{how}"
             ) from None
         except (FormationError, NewerRelease, SnapshotDamaged, DiskError, OSError, ValueError) as error:
             raise BackupUnusable(f"cannot use {self.path}: {error}") from None
@@ -206,7 +208,7 @@ class Survivors:
         """The usable sources of each group, with the most recent first."""
         self._failures: dict[int, list[_Failure]] = defaultdict(list)
         with contextlib.ExitStack() as stack:
-            self._directories = [_Directory(path, stack) for path in paths]
+            self._directories = [_Directory(path, stack) for path in node_directories(paths)]
             first = self._directories[0]
             self.cluster = first.formation.cluster
             others = [(each.path, each.formation.cluster) for each in self._directories]

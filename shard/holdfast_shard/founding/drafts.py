@@ -16,6 +16,7 @@ from holdfast_shard.backup.file import Backup
 from holdfast_shard.backup.restore import Restore
 from holdfast_shard.formation import Formation, new_formation
 from holdfast_shard.node.cluster.founding_messages import Empty
+from holdfast_shard.siblings import possible_addresses
 
 from .errors import FoundingError
 from .record import Record, RestoreTerms
@@ -51,7 +52,7 @@ class RestoreDraft:
     """A cluster with a new id and secret, and the contents of a backup.
 
     ``confirm`` is called before a record is made, and raises unless the old cluster is stopped for good. Its argument
-    is whether the founders have taken the addresses of all nodes that the backup knows.
+    is whether the founders' services have taken the addresses of all nodes that the backup knows.
     """
 
     restore: Restore
@@ -71,7 +72,7 @@ class RestoreDraft:
     def record(self, addresses: Sequence[str], founders: Sequence[Empty], token: JoinToken) -> Record:
         """Return the record of a cluster on these nodes. Raises :class:`FormationError` and ``BackupUnusable``."""
         advertised = [founder.address for founder in founders]
-        self._confirm({node.address for node in read_meta(self._backup).nodes} <= set(advertised))
+        self._confirm({node.address for node in read_meta(self._backup).nodes} <= possible_addresses(advertised))
         # Read the clock only now, because the old cluster may have run until the confirmation.
         terms = replace(self._terms, now_ms=_now_ms())
         self._prepare(advertised, self.replicas, terms, partial(_with_founders, founders, token))

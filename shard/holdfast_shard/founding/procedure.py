@@ -117,7 +117,16 @@ class Founding:
             else:
                 if founders:
                     self._store.create(encode_record(self._draft.record(self._addresses, founders, self._token)))
+                    self._warn_of_few_groups(founders)
         return record
+
+    def _warn_of_few_groups(self, founders: Sequence[Empty]) -> None:
+        nodes, record = sum(each.processes for each in founders), load_record(self._store)
+        if record is not None and nodes > len(founders) and (groups := len(record.formation.groups) - 1) < nodes:
+            self._report(
+                f"warning: the machines run {nodes} nodes, but only {groups} of them can lead a group that stores "
+                f"locks. Add groups before clients hold many locks: holdfast cluster set --groups {nodes}"
+            )
 
     async def _find_founders(self) -> list[Empty]:
         """Return all nodes if they were all empty at one moment, which lies between two rounds. Otherwise wait."""

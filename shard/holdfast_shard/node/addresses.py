@@ -2,19 +2,49 @@
 
 from __future__ import annotations
 
+import argparse
+import contextlib
 import ipaddress
 import logging
 import socket
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
+from holdfast_common.protocol.security.cluster_names import contradicts
 from holdfast_common.protocol.text.addresses import join_address, split_address
-from holdfast_common.servers.settings import is_wildcard
+from holdfast_common.servers.settings import SettingError, is_wildcard
+from holdfast_shard.formation import load_directory, open_directory
+from holdfast_shard.siblings import shift_port
 
 NODE_PORT: Final = 7001
 ALL_INTERFACES: Final = "::"
 
 log = logging.getLogger("holdfast.node")
+
+
+def choose_addresses(
+    options: argparse.Namespace, directory: Path | None, port_offset: int = 0
+) -> tuple[str | None, str | None]:
+    """Return the addresses to listen on and to advertise. Reject the data directory of another cluster.
+
+    ``directory`` is complete, if it is given. It may be that of a sibling whose port is higher by ``port_offset``.
+    """
+    listen, advertise, recorded, is_named = options.listen, options.advertise, None, bool(options.cluster)
+    seeds = options.join.split(",") if options.join else []
+    if directory is not None:
+        with contextlib.closing(open_directory(directory)) as disk:
+            formation, record = load_directory(disk)
+        if contradicts(options.cluster, formation.name):
+            raise SettingError(f"{directory} belongs to cluster {formation.name}, not {options.cluster}")
+        recorded = shift_port(record.address, -port_offset) if port_offset else record.address
+        is_named = is_named and bool(formation.chosen_name)
+    if is_named or (listen and not advertise and is_wildcard(split_address(listen, port_min=0)[0])):
+        return default_addresses(listen, advertise, seeds)
+    if (address := listen or (advertise if seeds else None) or recorded) is None:
+        return None, advertise
+    widened = reachable_listen_address(address, may_widen=not listen and bool(options.tls_cert or options.plaintext))
+    return (widened, advertise or address) if widened != address else (address, advertise)
 
 
 def default_addresses(listen: str | None, advertise: str | None, seeds: Sequence[str]) -> tuple[str, str | None]:

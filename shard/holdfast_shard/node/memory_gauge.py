@@ -40,9 +40,12 @@ class MemoryGauge:
     """Compares the use of memory with the limits of the machine, the cgroups and the process.
 
     ``resident_max`` is a further limit on the resident memory of the process. Limits may change while it runs.
+    ``sharers`` is the number of nodes that grow together under the limits of the machine and the cgroups. Each counts
+    its share of those limits and of their free memory, so that together they keep the margin of a single node.
     """
 
-    def __init__(self, resident_max: int | None = None, proc: Path = Path("/proc")) -> None:
+    def __init__(self, resident_max: int | None = None, proc: Path = Path("/proc"), *, sharers: int = 1) -> None:
+        self._sharers = sharers
         self._resident_max = resident_max
         self._proc = proc
         self._cgroups: list[tuple[Path, _CgroupFormat]] = []
@@ -57,7 +60,8 @@ class MemoryGauge:
             return None
         mapped, resident, _, _, _, data, _ = (int(count) * resource.getpagesize() for count in pages.split())
         total = 1024 * _sum(_MACHINE_TOTAL, machine)
-        limits = [(1024 * _sum(_MACHINE_FREE, machine), total), *self._read_cgroups(total)]
+        shared = [(1024 * _sum(_MACHINE_FREE, machine), total), *self._read_cgroups(total)]
+        limits = [(free // self._sharers, limit // self._sharers) for free, limit in shared]
         for kind, used in ((resource.RLIMIT_AS, mapped), (resource.RLIMIT_DATA, data)):
             if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
                 limits.append((limit - used, limit))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -175,3 +176,19 @@ def test_changed_cluster_without_a_current_members_file_is_refused(tmp_path: Pat
         (cluster.path(node) / MEMBERS_FILE).unlink()
     with pytest.raises(FormationError, match="start the surviving nodes"):
         cluster.replace(3, 1, 2)
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_replacement_of_one_process_includes_its_siblings(tmp_path: Path, lost: int) -> None:
+    directories = Directories(tmp_path, nodes=3, replicas=3)
+    data = directories.path(1)
+    paths = {1: data, 2: directories.path(2).rename(data / "process-2")}
+    for file in filter(Path.is_file, list(paths[lost].iterdir())):
+        file.unlink()
+    warnings: list[str] = []
+    identity = replace_node(lost, [data, directories.path(3)], paths[lost], warn=warnings.append)
+    assert not warnings
+    for path in (*paths.values(), directories.path(3)):
+        formation, _ = load_directory(RealDisk(path))
+        assert (formation.replaced, formation.version) == ({lost: identity}, 4)
+        assert json.loads((path / FORMATION_FILE).read_text())["version"] == (5 if path == data else 4)

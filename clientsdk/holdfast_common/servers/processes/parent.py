@@ -143,6 +143,8 @@ class Parent:
         self._silent_s_max = silent_s_max
         self._stopping = asyncio.Event()
         self._exit_code = 0
+        self.hangup = asyncio.Event()
+        """The event that SIGHUP sets, for the parent's own certificates."""
 
     async def run(self) -> int:
         """Run the children until SIGTERM or SIGINT, or until none can start. Return the service's exit code."""
@@ -163,6 +165,7 @@ class Parent:
         return self._exit_code
 
     def _forward_hangup(self) -> None:
+        self.hangup.set()
         for child in self._children:
             if child.has_started:  # Until then, the signal would end it.
                 child.send_signal(signal.SIGHUP)

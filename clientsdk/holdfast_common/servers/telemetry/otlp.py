@@ -36,6 +36,7 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 
 from holdfast_common.protocol.limits import LOG_THROTTLE_S
 from holdfast_common.protocol.version import package_version
+from holdfast_common.servers.processes.child import this_child
 
 from . import variables
 from .deltas import Deltas
@@ -88,9 +89,7 @@ class Otlp:
         self._scope = InstrumentationScope(f"holdfast.{server}", package_version())
         library = logging.getLogger("opentelemetry")
         library.handlers, library.propagate = [_ThrottledLog(logging.WARNING)], False
-        self._resource = _Resource(
-            Resource.create(_service_attributes(server, instance)).merge(OTELResourceDetector().detect())
-        )
+        self._resource = _Resource(Resource.create(_service_attributes(server, instance)).merge(_configured_resource()))
         self._other_resources: dict[tuple[str, str], Resource] = {}
         self._interval_s = variables.integer(METRIC_INTERVAL_MS, "METRIC_EXPORT_INTERVAL", minimum=1) / 1000
         self._limits = _span_limits()
@@ -278,6 +277,14 @@ def _span_limits() -> SpanLimits:
 def _trace_state(text: str) -> TraceState:
     """Parse a tracestate header. The result is cached, because all spans of a trace share it."""
     return TraceState.from_header([text])
+
+
+def _configured_resource() -> Resource:
+    """Return the attributes of the ``OTEL_*`` variables. Children share those, so each extends a given instance id."""
+    resource = OTELResourceDetector().detect()
+    if (child := this_child()) and (instance := resource.attributes.get("service.instance.id")):
+        return resource.merge(Resource({"service.instance.id": f"{instance!s}#{child.number}"}))
+    return resource
 
 
 def _service_attributes(server: str, instance: str) -> dict[str, str]:

@@ -15,11 +15,12 @@ from holdfast_shard.formation import FORMATION_FILE, IDENTITY_FILE, Formation, f
 from holdfast_shard.raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
 from holdfast_shard.raft.snapshots import CHUNK_BYTES_MAX, SnapshotStore, SnapshotWriter
 from holdfast_shard.recorder.channel import FILES as HISTORY_FILES
+from holdfast_shard.siblings import SERVICE_FILES, SUBDIRECTORIES
 
 from .founding_messages import SnapshotPiece
 
 FOUNDING_MARKER_FILE: Final = "founding"
-_UNRELATED_FILES: Final = (LOCK_FILE, "lost+found", *HISTORY_FILES)
+_UNRELATED_FILES: Final = (LOCK_FILE, "lost+found", *HISTORY_FILES, *SERVICE_FILES)
 
 
 @dataclass(slots=True)
@@ -46,8 +47,8 @@ class EmptyDirectory:
 
     @property
     def is_unused(self) -> bool:
-        """Whether the directory has no trace of a node, not even of an attempt to join."""
-        return not self._files()
+        """Whether there is no trace of a node, not even of an attempt to join or of a sibling in a cluster."""
+        return not self._files() and not any(self._disk.exists(f"{name}/{FORMATION_FILE}") for name in SUBDIRECTORIES)
 
     def _files(self) -> list[str]:
         return [name for name in self._disk.names() if name not in _UNRELATED_FILES]

@@ -30,6 +30,8 @@ class Empty(msgspec.Struct, frozen=True, tag="empty"):
     """The groups whose first snapshots the node has received, by the id of the restored cluster."""
     survivor: str = ""
     """A running node of some cluster that has just dialled this address, if there is one."""
+    processes: int = 1
+    """The number of nodes that its service runs. The others join after the founding."""
 
 
 class Joining(msgspec.Struct, frozen=True, tag="joining"):

@@ -27,6 +27,7 @@ from holdfast_common.servers.logs import LogThrottle
 from holdfast_shard.formation import FORMATION_FILE, IDENTITY_FILE, JOINED_FILE, fill_directory
 from holdfast_shard.raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
 from holdfast_shard.recorder.channel import FILES as HISTORY_FILES
+from holdfast_shard.siblings import SERVICE_FILES
 
 from .exchange import exchange
 from .join_messages import Joined, JoinRequest, decode_joined, is_final_refusal
@@ -47,8 +48,9 @@ _EXPECTED_FILES: Final = (
     LOCK_FILE,
     "lost+found",
     *HISTORY_FILES,
+    *SERVICE_FILES,
 )
-"""The files that an interrupted attempt or a new file system may have left, and a copy of a history."""
+"""The files that an interrupted attempt or a new file system may have left, a copy of a history, and siblings."""
 _WRONG_SERVER_ERRORS: Final = (WrongCluster, BadMessage, ssl.SSLCertVerificationError)
 
 log = logging.getLogger("holdfast.node")
@@ -67,6 +69,8 @@ class JoinSettings:
     address: str
     """The address at which other servers will reach the newcomer."""
     zone: str = ""
+    processes: int = 1
+    """The number of nodes that the newcomer's service runs."""
 
 
 async def join(

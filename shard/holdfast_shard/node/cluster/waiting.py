@@ -241,7 +241,9 @@ class WaitingNode:
         if self._identity is None:
             return Joining()
         survivor = self._survivor if asyncio.get_running_loop().time() < self._survivor_until else ""
-        return Empty(self._identity, self._settings.address, self._directory.snapshots, survivor)
+        return Empty(
+            self._identity, self._settings.address, self._directory.snapshots, survivor, self._settings.processes
+        )
 
     def _on_found(self, connection: Connection, body: bytes) -> None:
         message = decode_found(body)

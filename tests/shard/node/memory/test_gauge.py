@@ -84,6 +84,11 @@ def test_machine_without_cgroups_is_limited_by_its_memory_and_swap(machine: Mach
     assert machine.read() == reading(600, 10_000)
 
 
+def test_nodes_of_one_service_divide_shared_limits_but_not_their_own(machine: Machine) -> None:
+    assert MemoryGauge(None, machine.proc, sharers=4).read() == reading(1500, 2000)
+    assert MemoryGauge(500 * MIB, machine.proc, sharers=4).read() == reading(400, 500)
+
+
 def test_unit_in_cgroup_v2_counts_page_cache_as_free(machine: Machine) -> None:
     machine.join("0::/system.slice/node.service\n", ("cgroup2", "/", ""))
     machine.limit_v2("system.slice", None, 3000)
