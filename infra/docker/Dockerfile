@@ -24,6 +24,7 @@ COPY --from=build /opt/holdfast /opt/holdfast
 ENV PATH=/opt/holdfast/bin:$PATH
 USER 8420
 WORKDIR /var/lib/holdfast
+# Nodes use port 7001. With HOLDFAST_NODE_PROCESSES, they also use 7302 to 7364.
 EXPOSE 8420 8421 8422 8423
 # This health check is for a router. For a node, pass --health-cmd with the node's port.
 HEALTHCHECK --interval=5s --timeout=3s \

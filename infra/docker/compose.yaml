@@ -32,6 +32,7 @@ x-node: &node
     HOLDFAST_NODE_JOIN_TOKEN_FILE: /join/token
     HOLDFAST_NODE_PLAINTEXT: "true"
     HOLDFAST_NODE_DATA: /var/lib/holdfast/node
+    HOLDFAST_NODE_PROCESSES: "1" # the number of nodes in each container
     HOLDFAST_NODE_METRICS: "[::]:7002"
     HOLDFAST_NODE_OTLP_ENDPOINT: http://collector:4318
   healthcheck:

@@ -19,13 +19,13 @@ BASE = HERE.parent / "kubernetes" / "base"
 MONITORING = HERE.parent / "monitoring"
 NOTICE = "# Generated from infra/helm by 'make manifests'. To change it, use an overlay.\n"
 
-_OF_THE_CLUSTER = {"cluster", "join", "join-token-file", "listen", "ready"}
+_OF_THE_CLUSTER = {"cluster", "join", "join-token-file", "listen", "ready", "processes"}
 FIXED = {
     NODE: {*_OF_THE_CLUSTER, "data", "advertise", "metrics"},
     ROUTER: {*_OF_THE_CLUSTER, "http", "grpc"},
     AGENT: {"listen", "metrics"},
 }
-"""The settings on which the chart's volumes, Services and probes depend."""
+"""The settings on which the chart's volumes, Services, probes and resources depend."""
 
 
 def schema_of(setting: Setting) -> dict[str, Any]:

@@ -39,9 +39,10 @@ init:
   replicas: 3
 
 node:
-  # Before you lower this, run "holdfast node remove".
+  # The number of pods, and of the nodes in each. Before you lower either, run "holdfast node remove".
   replicas: 3
-  # Let nodes share a machine. Use this only for a trial.
+  processes: 1
+  # Let pods share a machine. Use this only for a trial, because the loss of one machine can then stop the cluster.
   shareMachines: false
   # Kubernetes does not let an installed release change these. The history takes up to 1 GiB (the setting
   # history-size) and 50 MB of memory, and is kept only while another 1 GiB of the volume is free.
@@ -50,6 +51,7 @@ node:
     className: ""
   # Entries of the table [node] in docs/reference/settings.md, such as {log-level: debug}.
   settings: {}
+  # The resources of one node. A pod gets them once for each of its processes.
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 2Gi}

@@ -20,6 +20,8 @@ spec:
           - holdfast-router
     ports:
     - port: 7001
+    - port: 7302
+      endPort: 7364
   - from:
     - podSelector:
         matchLabels:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -26,12 +27,12 @@ class Compose:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._services = yaml.safe_load((DOCKER / "compose.yaml").read_text())["services"]
+        self.services = yaml.safe_load((DOCKER / "compose.yaml").read_text())["services"]
         self.volumes = network.root / "volumes"
 
     def start(self, name: str, *command: str) -> Container:
         """Start a service, or run another command in its place."""
-        service, mounts = self._services[name], {}
+        service, mounts = self.services[name], {}
         for source, target, *_ in (each.split(":") for each in service["volumes"]):
             mounts[target] = DOCKER / source if source.startswith(".") else self.volumes / source
             if not mounts[target].exists():
@@ -83,3 +84,16 @@ def test_up_founds_one_cluster_however_often_it_runs(compose: Compose) -> None:
     fourth = compose.start("node-4")
     wait_until(lambda: "node-4:7001" in compose.holdfast("cluster show --json"), "the fourth node", PATIENCE_S)
     assert fourth.process.poll() is None
+
+
+def test_variable_runs_several_nodes_in_a_container(compose: Compose) -> None:
+    environment = compose.services["node-1"]["environment"]
+    assert environment["HOLDFAST_NODE_PROCESSES"] == "1"
+    compose.services["node-1"]["environment"] = environment | {"HOLDFAST_NODE_PROCESSES": "2"}
+    compose.up()
+    compose.holdfast("lock deploy --wait 30s -- true")
+
+    def nodes_up() -> set[str]:
+        return {node["address"] for node in json.loads(compose.holdfast("cluster show --json"))["nodes"] if node["up"]}
+
+    wait_until(lambda: nodes_up() == {"node-1:7302", *(f"{node}:7001" for node in NODES)}, "four nodes", PATIENCE_S)

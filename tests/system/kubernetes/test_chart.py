@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 import yaml
 
+from holdfast_common.protocol.limits import PROCESSES_MAX
 from holdfast_common.servers.settings import SERVERS, configure
+from holdfast_shard.siblings import port_offset
 from tests.support.optional import needs
 from tests.system.monitoring.shipped import dashboards, output_of, rule_file
 from tests.system.released.checkout import RELEASE_0_5, check_out
@@ -51,6 +53,10 @@ def test_packaged_chart_has_the_shipped_rules_and_dashboards(tmp_path: Path) -> 
         ({"agent": {"enable": True}}, "enable"),
         ({"agent": {"enabled": "false"}}, "enabled"),
         ({"node": {"replicas": 0}}, "replicas"),
+        ({"node": {"processes": 0}}, "processes"),
+        ({"node": {"processes": PROCESSES_MAX + 1}}, "processes"),
+        ({"node": {"settings": {"processes": 2}}}, "processes"),
+        ({"router": {"settings": {"processes": 2}}}, "processes"),
         ({"node": {"settings": {"log-levl": "debug"}}}, "log-levl"),
         ({"node": {"settings": {"data": "/tmp"}}}, "data"),
         ({"router": {"settings": {"trace-rate": "ten"}}}, "trace-rate"),
@@ -101,7 +107,34 @@ def test_change_restarts_only_the_pods_that_need_it() -> None:
     for role in ("router", "agent"):
         assert restarted_by(f"{role}.settings.log-level=debug") == [f"holdfast-{role}"]
     assert restarted_by("node.settings.log-level=debug") == ["holdfast-node", "holdfast-updater"]
+    assert restarted_by("node.processes=2") == ["holdfast-node", "holdfast-updater"]
     assert restarted_by("node.replicas=5,router.maxReplicas=20,monitors.enabled=true") == ["holdfast-updater"]
+
+
+def test_one_process_renders_no_setting_and_the_policy_admits_all_further_ports() -> None:
+    found = render({})
+    assert found == render({"node": {"processes": None}})  # An upgrade with --reuse-values has no such value.
+    assert "processes" not in found["ConfigMap/holdfast-node"]["data"]["holdfast.toml"]
+    further = {"port": 7001 + port_offset(2), "endPort": 7001 + port_offset(PROCESSES_MAX)}
+    assert found["NetworkPolicy/holdfast-node"]["spec"]["ingress"][0]["ports"] == [{"port": 7001}, further]
+
+
+@pytest.mark.parametrize(
+    ("processes", "each", "total"),
+    [
+        (PROCESSES_MAX, {}, {"requests": {"cpu": "64", "memory": "64Gi"}, "limits": {"memory": "128Gi"}}),
+        (
+            3,
+            {"requests": {"cpu": 0.1, "memory": 2_000_000_000}, "limits": {"cpu": "500m", "memory": "1.5Gi"}},
+            {"requests": {"cpu": "0.3", "memory": "6000000000"}, "limits": {"cpu": "1500m", "memory": "4.5Gi"}},
+        ),
+        (3, None, None),
+    ],
+)
+def test_processes_reach_the_settings_and_multiply_the_resources(processes: int, each: Any, total: Any) -> None:
+    found = render({"node": {"processes": processes, "resources": each}})
+    assert f"\nprocesses = {processes}\n" in found["ConfigMap/holdfast-node"]["data"]["holdfast.toml"]
+    assert pods_of(found)["holdfast-node"]["spec"]["containers"][0].get("resources") == total
 
 
 def test_job_is_renamed_only_when_its_specification_changes() -> None:

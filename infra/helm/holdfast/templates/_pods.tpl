@@ -48,6 +48,22 @@ envFrom: {{ toJson . }}
 {{- end }}
 {{- end -}}
 
+{{/* The resources of all processes in a node's pod, as JSON. Argument: the values of "node". */}}
+{{- define "holdfast.nodeResources" -}}
+{{- $resources := deepCopy (.resources | default dict) -}}
+{{- $processes := int .processes -}}
+{{- if gt $processes 1 -}}
+  {{- range $quantities := $resources -}}
+    {{- range $resource, $quantity := $quantities -}}
+      {{- $text := toJson $quantity | trimAll "\"" -}}
+      {{- $unit := regexFind "[A-Za-z]*$" $text -}}
+      {{- $_ := set $quantities $resource (print (mulf (trimSuffix $unit $text) $processes | toJson) $unit) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $resources -}}
+{{- end -}}
+
 {{/* The user's additions to a list, one on each line. */}}
 {{- define "holdfast.items" -}}
 {{- range . }}

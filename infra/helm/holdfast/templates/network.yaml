@@ -16,6 +16,7 @@ spec:
                 values: [{{ $name }}-node, {{ $name }}-router{{ if .Values.init.before }}, {{ $name }}-init{{ end }}]
       ports:
         - {port: 7001}
+        - {port: 7302, endPort: 7364} # further processes, which keep running after node.processes is lowered
     - from:
         - podSelector:
             matchLabels: {app: {{ $name }}-updater}

@@ -64,7 +64,8 @@ spec:
       {{- end }}
       containers:
         - name: node
-          {{- include "holdfast.container" (list . $values) | nindent 10 }}
+          {{- $resources := include "holdfast.nodeResources" $values | fromJson }}
+          {{- include "holdfast.container" (list . (dict "resources" $resources "envFrom" $values.envFrom)) | nindent 10 }}
           {{- if .Values.zones.enabled }}
           command: ["sh", "-c", 'exec holdfast "$@" --zone "`cat /data/zone`"', "sh"]
           {{- end }}
