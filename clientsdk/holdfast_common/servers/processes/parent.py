@@ -50,8 +50,8 @@ class _Child:
         self.has_started = False
         """Whether the running process has responded."""
         self.failure = 0
-        """The exit code with which it stays down or has failed to start, until it starts."""
-        self._why_not_voting, self._is_cluster_down = "", False
+        """The exit code with which it has failed, until it starts again."""
+        self._why_not_voting, self._is_cluster_down, self._is_ready = "", False, False
 
     async def run(self, silent_s_max: float) -> int:
         """Run one process, and return its exit code, which is negative for a signal."""
@@ -66,8 +66,8 @@ class _Child:
         tasks = [asyncio.create_task(each) for each in (self._channel.run(self._on_message), self._tick(silent_s_max))]
         try:
             code = await self._exit
-            if code in FINAL_EXIT_CODES or (code > 0 and not self.has_started):
-                self.failure = code
+            if code > 0 or (code and not self.has_started):
+                self.failure = code if code > 0 else 128 - code  # A shell reports a signal in this way.
             return code
         finally:
             self.has_started = False
@@ -119,14 +119,15 @@ class _Child:
 
     async def why_unready(self) -> str:
         self._note_status(status := await self.request("status", True))
+        self._is_ready = status is not None and not status[0] and not status[1]
         return (self._why_absent or "it has stopped") if status is None else str(status[0])
 
     def why_not_voting(self) -> str:
         return self._why_absent or self._why_not_voting
 
-    def is_cluster_down(self) -> bool | None:
-        """Return whether the child finds its cluster down, or None if it cannot tell."""
-        return None if self._why_absent else self._is_cluster_down
+    def has_done_its_part(self) -> bool:
+        """Return whether the child was ready at the last check, or can only wait for its cluster."""
+        return not self._why_absent and (self._is_ready or self._is_cluster_down)
 
 
 class Parent:
@@ -188,8 +189,7 @@ class Parent:
             if self._stopping.is_set():
                 return
             if all(each.failure for each in self._children):
-                first = self._children[0].failure
-                self._exit_code = EXIT_DATA if first == EXIT_REMOVED else first
+                self._exit_code = next((each.failure for each in self._members), EXIT_DATA)
                 log.critical("the server ends", extra={"why": "no process can start", "exit_code": self._exit_code})
                 self._stopping.set()
             elif child.failure == EXIT_REMOVED:
@@ -218,8 +218,7 @@ class Parent:
         return _describe(self._members, [child.why_not_voting() for child in self._members])
 
     def _is_cluster_down(self) -> bool:
-        findings = [child.is_cluster_down() for child in self._members]
-        return None not in findings and any(findings)
+        return all(child.has_done_its_part() for child in self._members)
 
     async def scrape(self, accept: str, zero_period_s: float = 0.0) -> tuple[str, bytes]:
         """Return the media type and the body of one page with the metrics of all children."""
