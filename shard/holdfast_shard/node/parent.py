@@ -42,11 +42,12 @@ async def run_nodes(configuration: Configuration, options: argparse.Namespace, t
     parent = Parent(["holdfast_shard", "node"], _configure_children(configuration, options, directories))
     with contextlib.ExitStack() as stack:
         stack.enter_context(_parent_lock(options))
+        # A start that fails here must leave no directory, because each would run from then on.
+        ports = await _open_ports(parent, options, tls, stack)
         for directory in directories.values():
             # Process 1 must find them, to keep earlier releases out. A child reports its own directory's faults.
             with contextlib.suppress(FormationError, DiskError):
                 create_directory(directory, may_have_files=True).close()
-        ports = await _open_ports(parent, options, tls, stack)
         stack.callback(asyncio.create_task(reload_certificates(tls, parent.hangup)).cancel)
         line = {"event": "supervising", "processes": list(directories), "pid": os.getpid(), **ports}
         print(json.dumps(line), flush=True)

@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import urllib.error
@@ -53,11 +54,24 @@ class Machines:
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = dict(os.environ, HOLDFAST_URL=f"holdfast://127.0.0.1:{self.router}")
         self.config = str(folder / "holdfast.toml")
+        self.tls: ssl.SSLContext | None = None
         (folder / "token").write_text(new_join_token("prod").text)
         join = ",".join(f"{host}:{self.port}" for host in hosts)
         Path(self.config).write_text(
             f'cluster = "prod"\njoin = "{join}"\njoin-token-file = "token"\n[node]\nhistory-size = 0\n'
         )
+
+    def use_tls(self) -> None:
+        """Create or renew the certificates, and add them to the settings."""
+        folder = self.folder / "tls"
+        self.run("certs", "--cluster", "prod", "--out", str(folder), "--host", "127.0.0.1")
+        if self.tls is None:
+            config, files = Path(self.config), 'tls-cert = "tls/{0}.pem"\ntls-key = "tls/{0}-key.pem"\n'.format
+            shared = 'tls-ca = "tls/authority.pem"\n' + config.read_text().replace('"token"', '"tls/token"')
+            config.write_text(f"{shared}{files('node')}[router]\n{files('router')}")
+            self.tls = ssl.create_default_context(cafile=folder / "authority.pem")
+            self.tls.check_hostname = False
+            self.tls.load_cert_chain(folder / "client.pem", folder / "client-key.pem")
 
     def data(self, host: str) -> Path:
         return self.folder / host
@@ -90,11 +104,11 @@ class Machines:
     def init(self, record: str, *options: str) -> subprocess.CompletedProcess[str]:
         return holdfast("init", "--config", self.config, "--out", str(self.folder / record), *options, timeout_s=WAIT_S)
 
-    def found(self, processes: int, groups: int) -> str:
+    def found(self, processes: int, groups: int, *router_options: str) -> str:
         """Start all servers, found the cluster, and return the notes of ``init``."""
         for host in self.hosts:
             self.start(host, processes)
-        self._spawn("router", "router", "--listen", f"127.0.0.1:{self.router}", "--http", "", "--grpc", "")
+        self._spawn("router", "router", "--listen", f"127.0.0.1:{self.router}", "--http=", "--grpc=", *router_options)
         done = self.init("prod.json", "--groups", str(groups), "--replicas", str(len(self.hosts)))
         assert done.returncode == 0, done.stderr
         keys = json.loads(done.stdout)
@@ -112,8 +126,9 @@ class Machines:
         return {line["process"]: line for line in self.lines(host, "listening")}
 
     def get(self, host: str, path: str) -> str:
+        url = f"{'https' if self.tls else 'http'}://{host}:{self.metrics}{path}"
         try:
-            with urllib.request.urlopen(f"http://{host}:{self.metrics}{path}", timeout=WAIT_S) as response:
+            with urllib.request.urlopen(url, timeout=WAIT_S, context=self.tls) as response:
                 return str(response.read().decode())
         except urllib.error.HTTPError as error:
             with error:
@@ -300,6 +315,46 @@ def test_backup_of_one_directory_has_all_processes_and_is_restored_in_place(mach
     restored = machines.init("restored.json", "--replicas", "1", "--from", backup, "--closed-for", "1s")
     assert restored.returncode == 0, restored.stderr
     machines.wait_until_ready(host)
+
+
+@one_machine
+def test_services_with_tls_and_a_join_token_renew_their_certificates(machines: Machines) -> None:
+    (host,) = machines.hosts
+    machines.use_tls()
+    machines.found(2, 2, "--processes=2")
+    assert re.findall(r"(?m)^holdfast_process_up\S+ (.)", machines.get(host, "/metrics")) == ["1", "1"]
+    wait_until(lambda: len(machines.children("router")) == 2, "both routers", WAIT_S)
+    killed = machines.children("router")[2]["pid"]
+    os.kill(killed, signal.SIGKILL)
+
+    def serves_certificate(address: tuple[str, int], name: str) -> bool:
+        assert machines.tls is not None
+        with socket.create_connection(address, WAIT_S) as plain, machines.tls.wrap_socket(plain) as connection:
+            served = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True) or b"")
+        return served in (machines.folder / "tls" / f"{name}.pem").read_text()
+
+    wait_until(lambda: machines.children("router")[2]["pid"] != killed, "the restart", WAIT_S)
+    machines.use_tls()
+    for service in machines.running.values():
+        service.send_signal(signal.SIGHUP)
+    for port in (machines.metrics, machines.port, machines.port + 301):
+        wait_until(lambda port=port: serves_certificate((host, port), "node"), "the new certificate", WAIT_S)
+    wait_until(lambda: serves_certificate(("127.0.0.1", machines.router), "router"), "the routers' one", WAIT_S)
+
+    secret = (machines.folder / "tls" / "token").read_text().strip()
+    for name in (host, "router"):
+        commands = [Path(f"/proc/{line['pid']}/cmdline") for line in machines.children(name).values()]
+        assert not any(secret in path.read_text() for path in (*commands, machines.folder / f"{name}.log"))
+        machines.stop(name)
+
+
+@one_machine
+def test_start_that_fails_leaves_no_further_directory(machines: Machines) -> None:
+    (host,) = machines.hosts
+    with socket.create_server((host, machines.metrics)):
+        machines.start(host, 2)
+        assert machines.running[host].wait(WAIT_S) == 5
+    assert not (machines.data(host) / "process-2").exists()
 
 
 @one_machine
