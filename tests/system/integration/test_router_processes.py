@@ -29,15 +29,15 @@ from tests.system.integration.running import holdfast as run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(180), pytest.mark.skipif(os.uname()[0] != "Linux", reason="Linux")]
 
-PROCESSES, TTL_S, HOLDERS, ATTEMPT_S = 3, 10, 6, 1.0
+TTL_S, HOLDERS, ATTEMPT_S = 10, 6, 1.0
 PORTS = ("address", "http", "grpc", "resp", "ready")
 
 
 class Service:
-    def __init__(self, cluster, process):
+    def __init__(self, cluster, process, count):
         self.cluster, self.process = cluster, process
         self.pids = {}
-        for _ in range(PROCESSES):
+        for _ in range(count):
             self.read_line()
 
     def read_line(self):
@@ -79,11 +79,12 @@ def cluster():
 
 
 @pytest.fixture
-def service(cluster):
+def service(cluster, request):
+    count = getattr(request, "param", 2)
     ports = [f"--{name}=127.0.0.1:0" for name in ("listen", "resp", "ready")]
-    with running(router_command(cluster, f"--processes={PROCESSES}", *ports)) as process:
-        service = Service(cluster, process)
-        wait_until(lambda: sum(each.reported for each in service.routers().values()) == PROCESSES, "all routers")
+    with running(router_command(cluster, f"--processes={count}", *ports)) as process:
+        service = Service(cluster, process, count)
+        wait_until(lambda: sum(each.reported for each in service.routers().values()) == count, "all routers")
         yield service
 
 
@@ -95,7 +96,7 @@ def is_open(address):
 
 def test_routers_are_one_service_with_one_page_and_die_with_their_parent(cluster, service):
     wait_until(lambda: all(is_open(service.ports[name]) for name in PORTS), "all ports")
-    assert service.processes_up() == {1: 1, 2: 1, 3: 1}
+    assert service.processes_up() == {1: 1, 2: 1}
     assert all("process" in each.labels for each in service.scrape(cluster.operator_key))
     assert not any("process" in each.labels for each in service.scrape(cluster.api_key))
 
@@ -112,7 +113,7 @@ def test_routers_are_one_service_with_one_page_and_die_with_their_parent(cluster
 
     service.process.kill()
     wait_until(lambda: not any(is_open(service.ports[name]) for name in PORTS), "all ports to close")
-    wait_until(lambda: [each.up for each in service.routers().values()] == [False] * PROCESSES, "dead routers")
+    wait_until(lambda: [each.up for each in service.routers().values()] == [False] * 2, "dead routers")
 
 
 def test_restarted_router_listens_only_when_ready_and_no_other_service_takes_its_ports(cluster, service):
@@ -127,9 +128,9 @@ def test_restarted_router_listens_only_when_ready_and_no_other_service_takes_its
     assert not any(is_open(service.ports[name]) for name in PORTS)
 
     cluster.restart(1)
-    for _ in range(PROCESSES):
+    for _ in range(2):
         service.read_line()
-    assert service.processes_up() == {1: 1, 2: 1, 3: 1}
+    assert service.processes_up() == {1: 1, 2: 1}
     service.process.terminate()
     assert service.process.wait(60) == 0
     wait_until(lambda: not service.routers(), "the stopped routers to be forgotten")
@@ -173,6 +174,7 @@ def over_sdk(ports, key, name):
         yield lambda: None  # Leaving the block raises an error if the lock was lost.
 
 
+@pytest.mark.parametrize("service", [3], indirect=True)  # With two, all retries of a holder may reach the same one.
 def test_holders_keep_their_locks_while_one_router_is_suspended(cluster, service):
     ways = [over_sdk, over_http, over_grpc, over_redis] * HOLDERS
     holding, is_over, timeouts = threading.Barrier(len(ways) + 1, timeout=60), threading.Event(), []
@@ -207,7 +209,7 @@ def test_holders_keep_their_locks_while_one_router_is_suspended(cluster, service
 
     service.read_line()  # The parent kills the router, and starts another.
     assert service.pids[number] != victim.pid
-    wait_until(lambda: [each.up for each in service.routers().values()] == [True] * PROCESSES, "all routers")
+    wait_until(lambda: [each.up for each in service.routers().values()] == [True] * 3, "all routers")
 
 
 def test_routers_on_two_addresses_of_one_host_have_different_names(cluster):
