@@ -6,7 +6,8 @@ import asyncio
 import itertools
 import random
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,43 @@ async def test_node_accepts_only_a_formation_that_lists_its_identity_and_only_on
         with pytest.raises((OSError, HoldfastError)):
             await nodes.send(address, identity, [Found(first), Found(second)], lambda _: None)
     assert load_directory(disk)[0] == first
+
+
+@pytest.mark.parametrize("was_joining", [False, True])
+async def test_node_with_many_siblings_asks_less_often_than_a_single_node(was_joining: bool) -> None:
+    attempts: asyncio.Queue[int] = asyncio.Queue()
+
+    def refuse(processes: int, _reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        attempts.put_nowait(processes)
+        writer.close()
+
+    async with AsyncExitStack() as stack, asyncio.timeout(30):
+        for processes, address in zip((1, 64), free_addresses(2), strict=True):
+            server = await asyncio.start_server(partial(refuse, processes), *split_address(address))
+            stack.callback(server.close)
+            disk = SimDisk()
+            if was_joining:
+                disk.write_atomic(IDENTITY_FILE, b"earlier")
+            node = WaitingNode(disk, JoinSettings([address], lambda: TOKEN, address, processes=processes), None)
+            stack.callback(asyncio.create_task(node.wait()).cancel)
+        assert sorted([await attempts.get() for _ in range(4)]) == [1, 1, 1, 64]
+
+
+async def test_only_a_first_process_keeps_its_port_open_while_it_joins() -> None:
+    first, second, absent = free_addresses(3)
+    async with AsyncExitStack() as stack, asyncio.timeout(30):
+        for process, address in enumerate((first, second), start=1):
+            disk = SimDisk()
+            disk.write_atomic(IDENTITY_FILE, b"earlier")
+            settings = JoinSettings([absent], lambda: TOKEN, address, processes=2, process=process)
+            node = stack.enter_context(closing(WaitingNode(disk, settings, None)))
+            await node.listen(*split_address(address))
+            stack.callback(asyncio.create_task(node.wait()).cancel)
+            while "cannot join yet" not in node.reason:
+                await asyncio.sleep(0.01)
+        assert isinstance(await NodeRequests(TOKEN, None).ask(first), Joining)
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection(*split_address(second))
 
 
 async def test_node_rejects_another_token() -> None:

@@ -35,6 +35,7 @@ from .members import MEMBERS_FILE, write_members
 
 RESPONSE_TIMEOUT_S: Final = 4.0
 RETRY_S: Final = 0.5
+RETRY_S_MAX: Final = 8.0
 CONFLICT_RETRY_FOR_S: Final = 15.0
 """The time for which a newcomer asks again if its address belongs to a node that is up. The cluster needs a few seconds
 to notice that a node has gone."""
@@ -71,6 +72,16 @@ class JoinSettings:
     zone: str = ""
     processes: int = 1
     """The number of nodes that the newcomer's service runs."""
+    process: int = 1
+    """The newcomer's number among them."""
+
+    @property
+    def retry_s(self) -> float:
+        """The pause between two rounds of requests, which grows with the number of siblings.
+
+        They all ask the same few nodes, and each request costs those a TLS handshake while they hold their elections.
+        """
+        return min(RETRY_S * self.processes, RETRY_S_MAX)
 
 
 async def join(
@@ -93,7 +104,7 @@ async def join(
         return
     identity = _load_or_create_identity(disk, random_bytes)
     request = JoinRequest(token.text, identity, settings.address, SUPPORTED_LEVELS, settings.zone)
-    joined = await _request_join(request, token, settings.addresses, tls, on_failed)
+    joined = await _request_join(request, token, settings, tls, on_failed)
     store_joined(disk, joined, settings.address, identity)
 
 
@@ -137,7 +148,7 @@ def _load_or_create_identity(disk: Disk, random_bytes: Callable[[int], bytes]) -
 async def _request_join(
     request: JoinRequest,
     token: JoinToken,
-    addresses: Sequence[str],
+    settings: JoinSettings,
     tls: Certificates | None,
     on_failed: Callable[[dict[str, Exception]], None],
 ) -> Joined:
@@ -145,7 +156,7 @@ async def _request_join(
     loop, log_throttle = asyncio.get_running_loop(), LogThrottle()
     conflict_deadline: float | None = None
     while True:
-        resolved, errors = await resolve_all(addresses)
+        resolved, errors = await resolve_all(settings.addresses)
         for address in resolved:
             try:
                 return await send_join(request, token, address, tls)
@@ -165,7 +176,7 @@ async def _request_join(
         if log_throttle.allow(tuple(map(type, errors.values()))):
             log.warning("cannot join yet; retrying", extra={"why": reason})
         on_failed(errors)
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(settings.retry_s)
 
 
 async def send_join(request: JoinRequest, token: JoinToken, address: str, tls: Certificates | None) -> Joined:

@@ -40,7 +40,7 @@ from holdfast_shard.raft.disk_errors import DiskError
 from .empty_directory import EmptyDirectory
 from .founding_messages import Empty, Found, Joining, decode_ask, decode_found
 from .join_messages import Joined, JoinRequest, is_final_refusal
-from .joining import IDENTITY_BYTES, RETRY_S, JoinRefused, JoinSettings, describe_errors, join, send_join, store_joined
+from .joining import IDENTITY_BYTES, JoinRefused, JoinSettings, describe_errors, join, send_join, store_joined
 
 AWAITING_FILE: Final = "the node is waiting for its join token"
 AWAITING_CLUSTER: Final = "the node is empty, and waits for 'holdfast init' or for a running node of its cluster"
@@ -112,9 +112,13 @@ class WaitingNode:
             else:
                 await self._ask_nodes(token, self._identity)
             if self._identity is not None:
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(self._settings.retry_s)
         if not self._done.done():
             self.reason = "the node is joining"
+            if self._settings.process > 1:
+                # All servers dial a node as soon as it is admitted, and refusing them would take a TLS handshake each
+                # time. A first process keeps its port open, because 'holdfast init' must learn that it is joining.
+                self._acceptor.close()
             await join(self._disk, self._settings, self._tls, self._random_bytes, self._on_join_failed)
 
     async def _ask_nodes(self, token: JoinToken, identity: str) -> None:
