@@ -95,12 +95,13 @@ def find_lagging(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Findi
 def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
     """Yield lesser problems, such as slow or unreachable nodes, wrong clocks and restored groups that grant nothing."""
     up = {node.node for node in cluster.nodes if node.up}
+    slow_disks = _find_slow_disks(cluster)
     for node in cluster.nodes:
         name, nodes = f"node {node.node}", (node.node,)
         for member in sorted(up & {member for group in node.groups for member in group.members_away}):
             yield Finding("link", f"{name} is not connected to node {member}", nodes)
-        if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
-            yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", nodes)
+        if node.node in slow_disks:
+            yield slow_disks[node.node]
         if node.slow:
             yield Finding("slow", f"{name} is slow and should lead no group: {node.slow}", nodes)
         if node.unreached:
@@ -133,6 +134,22 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
         if router.up and not router.reported:
             yield Finding("partial", f"router {router.name} runs an earlier release, so its figures are missing")
         yield from _server_warnings(f"router {router.name}", (), router)
+
+
+def _find_slow_disks(cluster: ClusterStatus) -> dict[int, Finding]:
+    """Return one finding for each machine that has nodes with slow syncs, by the first of those nodes."""
+    machines = Machines({node.node: node.address for node in cluster.nodes})
+    slow: dict[str, dict[int, float]] = {}
+    for node in cluster.nodes:
+        if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
+            slow.setdefault(machines.of(node.node), {})[node.node] = node.sync_ms[1]
+    findings = {}
+    for machine, syncs_ms in slow.items():
+        first, *others = nodes = tuple(syncs_ms)
+        name = f"machine {machine} with {format_numbers('node', nodes)}" if others else f"node {first}"
+        text = f"{name} has a slow disk: syncs take {max(syncs_ms.values()):.0f} ms (p99)"
+        findings[first] = Finding("disk", text, nodes)
+    return findings
 
 
 def _describe_memory(memory: MemoryStatus) -> str:

@@ -284,3 +284,17 @@ def test_large_cluster_is_summarized_by_machine_only_in_a_terminal(monkeypatch, 
         "db3:8420 2 of 2 200 - -",
     } <= set(summary)
     assert len(lines("--details")) > replicas
+
+
+def test_slow_disk_of_several_nodes_of_a_machine_takes_one_line(monkeypatch, capfd):
+    given = cluster(9)
+    syncs = [("a:1", 150), ("b:1", 120), ("a:2", 300), ("a:3", 5), ("b:2", 5)]
+    nodes = [
+        replace(given.nodes[0], node=number, address=address, sync_ms=(1, p99))
+        for number, (address, p99) in enumerate(syncs, start=1)
+    ]
+    _, said = told_of(replace(given, nodes=nodes), monkeypatch, capfd)
+    assert [line.partition("warning: ")[2] for line in said.splitlines() if "slow disk" in line] == [
+        "machine a with nodes 1 and 3 has a slow disk: syncs take 300 ms (p99)",
+        "node 2 has a slow disk: syncs take 120 ms (p99)",
+    ]
