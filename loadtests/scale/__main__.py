@@ -23,6 +23,7 @@ from .expiring import expiring
 from .growth import growth
 from .history import history
 from .links import links
+from .machines import machines
 from .million import million
 from .names import names
 from .nodes import by_nodes
@@ -149,6 +150,9 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     idle = what("links", "measure an idle cluster as its numbers of nodes and routers grow", seconds=10.0)
     idle.add_argument("--nodes", type=int, nargs="+", default=[3, 24], help="numbers of nodes, at least 3")
     idle.add_argument("--routers", type=int, nargs="+", default=[1, 8, 16], help="numbers of routers")
+    large = what("machines", "measure how three large machines settle, and their idle cost", groups=40, seconds=20.0)
+    large.add_argument("--processes", type=int, default=13, help="number of nodes on each machine (default: 13)")
+    large.add_argument("--tls", action="store_true", help="use TLS on all connections")
     what(
         "tenants", "measure the memory and the idle CPU usage of servers with unused and with active tenants",
         count=9990, active=1000, groups=16, rounds=6, wave=250, seconds=6.0,
@@ -175,6 +179,8 @@ def measured(options: argparse.Namespace) -> Figures:
         return by_pools(options.levels, options.seconds, options.even)
     if options.what == "links":
         return links(options.nodes, options.routers, options.seconds)
+    if options.what == "machines":
+        return machines(options.processes, options.groups, options.seconds, tls=options.tls)
     if options.what == "tenants":
         sizes = options.count, options.active, options.groups, options.rounds, options.wave
         return uvloop.run(tenants(*sizes, options.seconds))

@@ -21,6 +21,7 @@ from loadtests.scale.expiring import expiring
 from loadtests.scale.history import history
 from loadtests.scale.holders import Holders, HoldersFailed
 from loadtests.scale.links import links
+from loadtests.scale.machines import machines
 from loadtests.scale.names import names
 from loadtests.scale.probe import Probe
 from loadtests.scale.restart import restart
@@ -235,6 +236,16 @@ def test_idle_servers_receive_messages_and_use_cpu_time(monkeypatch: pytest.Monk
     [row] = seen.rows
     assert min(*row.messages_per_s, row.idle.meta_leader, row.idle.node, row.idle.router) > 0
     assert "\n| 3 | 2 |" in shown(seen)
+
+
+@pytest.mark.timeout(400)
+def test_machines_with_several_nodes_settle_and_have_an_idle_cost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("loadtests.scale.machines.QUIET_S", 0.0)
+    seen = machines(processes=2, groups=2, seconds=1.0, tls=True)
+    assert 0 < seen.settling.founded_s < seen.settling.replicas_s < seen.settling.leaders_s
+    assert seen.settling.elections >= 3
+    assert min(seen.idle.cores, seen.idle.router_cores, seen.idle.memory_mib, seen.idle.messages_per_s) > 0
+    assert "Three machines with 6 nodes and 2 groups" in shown(seen)
 
 
 async def test_memory_is_measured_with_unused_and_with_active_tenants() -> None:
