@@ -1,4 +1,4 @@
-"""Three Debian hosts with real systemd and an operator's machine, in private namespaces of this machine."""
+"""Debian hosts with real systemd and an operator's machine, in private namespaces of this machine."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -16,6 +16,8 @@ from tests.system.integration.examples import BIN
 from .debian import DEBIAN, OFFLINE_PIP
 
 HOSTS = (1, 2, 3)
+SPARE = 4
+"""A host that the manual's loops leave out."""
 COMMAND_TIMEOUT_S = 600
 
 # Stands in for ssh. The one child of systemd-nspawn is the host's systemd.
@@ -30,7 +32,7 @@ mount -t tmpfs none /run
 ip link set lo up && ip link add br0 address 02:00:00:00:00:01 type bridge
 ip link set br0 up && ip addr add 10.77.0.1/24 dev br0
 echo 127.0.0.1 localhost >/run/hosts
-for n in 1 2 3; do
+for n in 1 2 3 4; do
     ip netns add h$n && ip link add h$n type veth peer name eth0 netns h$n && ip link set h$n master br0 up
     ip -n h$n addr add 10.77.0.1$n/24 dev eth0 && ip -n h$n link set eth0 up && ip -n h$n link set lo up
     echo 10.77.0.1$n host-$n.example host-$n >>/run/hosts
@@ -48,6 +50,9 @@ class Site:
         self._directory = directory
         self._enter = enter
         self._cgroups = cgroups
+        self._binds = ""
+        self.running: set[int] = set()
+        """The hosts that are up."""
         self.home = directory / "home"
         """The operator's working directory."""
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("HOLDFAST_")}
@@ -77,28 +82,45 @@ class Site:
     def on(self, host: int, script: str) -> str:
         return self.run(remote(host, script))
 
-    def boot(self, checkout: Path, installation: str, binds: dict[str, Path]) -> None:
-        """Run ``installation`` in ``checkout`` on a copy of Debian, and boot three copies of the result."""
-        options = " ".join(f"--bind {path}:{place}" for place, path in binds.items())
+    def boot(self, checkout: Path, installation: str, binds: dict[str, Path], hosts: Sequence[int] = HOSTS) -> None:
+        """Run ``installation`` in ``checkout`` on a copy of Debian, and boot a copy of the result as each host."""
+        self._binds = " ".join(f"--bind {path}:{place}" for place, path in binds.items())
         script = shlex.quote(f"cd /installed\n{installation}")
         self.run(
             f"{self._enter_cgroup('image')} exec {NSPAWN} --directory {self._mount('image', str(DEBIAN))} "
-            f"--console=pipe {options} --bind {checkout}:/installed env {OFFLINE_PIP} sh -ec {script}"
+            f"--console=pipe {self._binds} --bind {checkout}:/installed env {OFFLINE_PIP} sh -ec {script}"
         )
         self.run(f"umount {self._directory}/image/root")
-        for host in HOSTS:
+        for host in hosts:
             name = f"host-{host}"
             root = self._mount(name, f"{self._directory}/image/upper:{DEBIAN}")
             # Debian resolves a machine's own name to 127.0.1.1.
             self.run(f"echo {name} >{root}/etc/hostname; sed s/10.77.0.1{host}/127.0.1.1/ /etc/hosts >{root}/etc/hosts")
+        self.power_on(*hosts)
+
+    def power_on(self, *hosts: int) -> None:
+        """Boot these hosts, and wait until systemd has started their services."""
+        for host in hosts:
+            name, root = f"host-{host}", self._directory / f"host-{host}" / "root"
             self.run(
-                f"({self._enter_cgroup(name)} exec {NSPAWN} --boot --directory {root} --machine {name} {options} "
+                f"ip link set h{host} up\n"
+                f"({self._enter_cgroup(name)} exec {NSPAWN} --boot --directory {root} --machine {name} {self._binds} "
                 f"--network-namespace-path /run/netns/h{host} --console=read-only) >{root}.log 2>&1 &\n"
                 f"echo $! >/run/{name}.pid"
             )
-        for host in HOSTS:
+            self.running.add(host)
+        for host in hosts:
             probe = remote(host, "systemctl is-system-running | grep -Eq 'running|degraded'")
             wait_until(lambda probe=probe: self.attempt(probe).returncode == 0, "systemd", 120, interval_s=0.5)
+
+    def power_off(self, host: int) -> None:
+        """Kill all processes of a host at once. Its link fails first, so that no peer learns of a closed connection."""
+        nspawn = self.run(f"cat /run/host-{host}.pid").strip()
+        self.run(f"ip link set h{host} down; kill -KILL $(pgrep -x systemd -P {nspawn})")
+        self.running.remove(host)
+        groups = " ".join(f"{tree}/host-{host}" for tree in self._cgroups)
+        remove = f"for each in {groups}; do test ! -d $each || find $each -depth -type d -delete; done"
+        wait_until(lambda: self.attempt(remove).returncode == 0, "the host's processes to end", 60, interval_s=0.5)
 
     def _mount(self, name: str, lower: str) -> Path:
         """Mount a writable copy of the layers in ``lower``, and return its root."""

@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,6 +17,7 @@ from tests.system.released.checkout import RELEASE_0_5, check_out
 
 from .debian import debian_as_root
 from .machines import HOSTS, Site, remote, running_site
+from .manual import DEPLOY, RECOVERY, assert_still_held, holding, print_logs, settled_nodes, use_cluster
 
 pytestmark = [
     pytest.mark.long,
@@ -27,8 +26,7 @@ pytestmark = [
     needs(debian_as_root, "systemd-nspawn", "git", "pgrep"),
 ]
 
-INFRA, DEPLOY, RECOVERY = "infra/README.md", "docs/operations/deploy.md", "docs/operations/recovery.md"
-HOLDER = "tests/system/hosts/holder.py"
+INFRA = "infra/README.md"
 NODE_SECRETS = ("/etc/holdfast/tls/node*-key.pem", "/var/lib/holdfast/node", "/var/lib/holdfast/node/formation.json")
 
 
@@ -36,52 +34,7 @@ NODE_SECRETS = ("/etc/holdfast/tls/node*-key.pem", "/var/lib/holdfast/node", "/v
 def site(tmp_path: Path) -> Iterator[Site]:
     with running_site(tmp_path / "site") as site:
         yield site
-        for host in HOSTS:  # pytest shows this after a failure.
-            print(site.attempt(remote(host, "journalctl --no-pager --lines 100 --unit 'holdfast-*'")).stdout)
-
-
-@contextmanager
-def holding(site: Site) -> Iterator[Callable[[], dict[str, int]]]:
-    """Hold locks from the operator's machine and through each host's agent. Yield a function that lists those held."""
-    variables = (
-        f"HOLDFAST_API_KEY={site.environment['HOLDFAST_API_KEY']} HOLDFAST_URL=holdfast+unix:///run/holdfast/agent.sock"
-    )
-    as_nobody = f"exec runuser -u nobody -- env {variables} /opt/holdfast/bin/python /checkout/{HOLDER}"
-    scripts = [f"python {Path(__file__).with_name('holder.py')} direct"]
-    scripts += [remote(host, f"{as_nobody} agent-{host}") for host in HOSTS]
-    with ExitStack() as stack:
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        holders = [stack.enter_context(site.start(script, **pipes)) for script in scripts]
-
-        def held() -> dict[str, int]:
-            tokens = {}
-            for holder in holders:
-                print(file=holder.stdin, flush=True)
-                tokens |= json.loads(holder.stdout.readline())
-            return tokens
-
-        assert len(held()) == 32
-        yield held
-
-
-def use_cluster(site: Site, keys: dict[str, str]) -> None:
-    """Try the cluster as the manual does, and keep its variables for later commands."""
-    _, trial = commands(DEPLOY, "Found the cluster")
-    site.environment |= {"HOLDFAST_API_KEY": keys["api_key"], "HOLDFAST_OPERATOR_KEY": keys["operator_key"]}
-    assert "locked" in site.run(trial)
-    site.environment |= dict(re.findall(r"(?m)^(HOLDFAST_\w+)=(.*)", site.run(f"{trial.splitlines()[0]}; env")))
-
-
-def settled_nodes(site: Site) -> dict[str, int]:
-    shown = json.loads(site.run("holdfast cluster wait --json --timeout 5m"))
-    return {node["address"]: node["node"] for node in shown["nodes"]}
-
-
-def assert_still_held(site: Site, held: Callable[[], dict[str, int]], tokens: dict[str, int]) -> None:
-    """Check that the holders and the cluster agree that each lock still has its first grant."""
-    assert held() == tokens
-    listed = json.loads(site.run("holdfast list --json"))
-    assert {lock["name"]: lock["holders"][0]["token"] for lock in listed}.items() >= tokens.items()
+        print_logs(site)
 
 
 def assert_secrets_are_separate(site: Site, host: int) -> None:
@@ -143,12 +96,7 @@ def test_only_a_restore_loses_locks(site: Site, checkout: Path, wheels: Path) ->
         wait_until(lambda: not held(), "the holders to lose their locks", 60, interval_s=0.5)
 
     with holding(site) as held:
-        restored = held()
-        assert min(restored.values()) > max(tokens.values())
-
-        site.on(3, *commands(INFRA, "Several nodes on a host"))
-        assert {"host-3:7101", "host-3:7102"} < settled_nodes(site).keys()
-        assert_still_held(site, held, restored)
+        assert min(held().values()) > max(tokens.values())
 
     site.on(1, "sed -i s/^join/joint/ /etc/holdfast/holdfast.toml")
     for unit in ("holdfast-node", "holdfast-router"):

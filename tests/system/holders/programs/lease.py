@@ -22,6 +22,8 @@ RENEW_S = 0.7
 PATIENCE_S = 15
 WINDOW_S = 0.2
 """The window of ``once``. It is shorter than any run, so that every caller is due."""
+CA = os.environ.get("HOLDFAST_CA")
+"""The CA file of routers that use TLS."""
 
 
 class TryAgain(Exception):

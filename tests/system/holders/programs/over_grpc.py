@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from datetime import timedelta
+from pathlib import Path
 
 import grpc
 from google.rpc import error_details_pb2, status_pb2
@@ -21,7 +22,7 @@ from holdfast.v1 import (
     sessions_pb2_grpc,
     types_pb2,
 )
-from tests.system.holders.programs.lease import WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
+from tests.system.holders.programs.lease import CA, WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
 
 RECONNECT = [(f"grpc.{which}_reconnect_backoff_ms", 200) for which in ("initial", "max")]
 LOCKS = locks_pb2_grpc.LockServiceStub
@@ -49,6 +50,8 @@ def translated_errors():
 def stub(service, router, connect_s):
     # Despite its name, the minimum backoff is the time limit for connecting.
     settings = [*RECONNECT, ("grpc.min_reconnect_backoff_ms", connect_s * 1000), ("grpc.enable_http_proxy", 0)]
+    if CA:
+        return service(grpc.secure_channel(router, grpc.ssl_channel_credentials(Path(CA).read_bytes()), settings))
     return service(grpc.insecure_channel(router, settings))
 
 

@@ -6,16 +6,20 @@ import contextlib
 import json
 import os
 import socket
+import ssl
 import time
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
-from tests.system.holders.programs.lease import WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
+from tests.system.holders.programs.lease import CA, WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
 
 DELIVERY_S = 1.0
 """How long an event may be under way. A hold that hanging up releases is safe only if there is such a bound."""
 
 
 def connect(lease, wait_s):
+    if CA:
+        context = ssl.create_default_context(cafile=CA)
+        return HTTPSConnection(lease.router, timeout=wait_s + lease.call_s, context=context)
     return HTTPConnection(lease.router, timeout=wait_s + lease.call_s)
 
 

@@ -16,7 +16,7 @@ from redis.exceptions import AuthenticationError, LockNotOwnedError
 from redis.retry import Retry
 
 from tests.support.reentrant_lock import channel_of, enter, leave, renew
-from tests.system.holders.programs.lease import Lease, Refused, TryAgain, main
+from tests.system.holders.programs.lease import CA, Lease, Refused, TryAgain, main
 
 USABLE = 0.99
 """The share of the TTL that is left after a margin for clock drift."""
@@ -45,7 +45,8 @@ class RedisLock(Lease):
 
     def _lock_at(self, router):
         key, retry = os.environ["HOLDFAST_API_KEY"], Retry(NoBackoff(), 0)
-        client = redis.from_url(f"redis://{router}", password=key, socket_timeout=self.call_s, retry=retry)
+        url = f"rediss://{router}?ssl_ca_certs={CA}" if CA else f"redis://{router}"
+        client = redis.from_url(url, password=key, socket_timeout=self.call_s, retry=retry)
         return client.lock(self.options.name, timeout=self.options.ttl, thread_local=False)
 
     def _lock(self):
