@@ -6,6 +6,7 @@ The tests share one installation, and each founds its own cluster. The spare hos
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import time
 from collections import Counter
@@ -211,4 +212,20 @@ def test_number_is_raised_on_one_host_and_then_on_all(site: Site) -> None:
         restart(site, 2, 3)
         settle(site, addresses(*HOSTS))
         assert len(router_pids(site)) == 6
+        assert_still_held(site, held, tokens)
+
+
+def test_hosts_leave_the_template_and_keep_their_nodes(site: Site) -> None:
+    write_settings(site, 3, 2, (":7001", ":7101"))
+    deploy(site, "holdfast-node@01 holdfast-node@02 holdfast-node@03 holdfast-router")
+    old = {host: {f"host-{host}:{port}" for port in (7101, 7102, 7103)} for host in HOSTS}
+    numbers = sorted(settle(site, set().union(*old.values())).values())
+    with holding_on_every_interface(site) as held:
+        tokens = held()
+        for host in HOSTS:
+            site.on(host, *commands("docs/upgrades/from-0.7.md", "Leave the template"))
+            assert re.findall(r"holdfast-node\S*", site.on(host, "ls /etc/systemd/system/*.wants")) == [
+                "holdfast-node.service"
+            ]
+        assert sorted(settle(site, addresses(*HOSTS, ports=(7101, 7402, 7403))).values()) == numbers
         assert_still_held(site, held, tokens)
