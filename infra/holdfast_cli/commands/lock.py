@@ -249,6 +249,8 @@ async def wait_for_lock(client: holdfast.Client, name: str, acquire: Acquire, si
     explain_task = asyncio.create_task(_explain_wait(client, name))
     try:
         return await await_unless_signalled(acquire(client, _holder_metadata()), signals)
+    except NotDue:
+        raise  # A run that is skipped is no timeout.
     except LockTimeout as error:
         raise CommandError(Exit.TIMED_OUT, str(error)) from None
     finally:
