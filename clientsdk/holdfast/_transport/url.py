@@ -34,6 +34,7 @@ VARIABLES: Final = frozenset(
         *("HOLDFAST_REDIS_URL", "HOLDFAST_META_SILENCE_S", "HOLDFAST_AGENT_PASSED", "HOLDFAST_PURE_PYTHON"),
         *(
             "HOLDFAST_CERT",
+            "HOLDFAST_CHILD",
             "HOLDFAST_CERT_KEY",
             "HOLDFAST_LOCUST_CERT",
             "HOLDFAST_LOCUST_CERT_KEY",
