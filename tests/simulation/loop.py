@@ -94,11 +94,13 @@ class Process:
         """Start a task in this process from outside. The task is not awaited, so any exception counts as unhandled."""
 
         async def watched() -> None:
+            del self.world.unstarted[work]
             try:
                 await work
             except Exception as error:  # noqa: BLE001 - whatever it is, the run has found it
                 self.loop.call_exception_handler({"message": f"{name} failed", "exception": error})
 
+        self.world.unstarted[work] = None
         self.call(lambda: self.loop.create_task(watched(), name=name))
 
     def pause(self, seconds: float) -> None:

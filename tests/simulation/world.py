@@ -8,7 +8,7 @@ import heapq
 import itertools
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 from holdfast.errors import HoldfastError
@@ -38,6 +38,8 @@ class World:
         self._kept: list[asyncio.Task[Any]] = []
         self.running: Process | None = None
         """The process that is running or ran last. Code that reads a clock gets that process's clock."""
+        self.unstarted: dict[Coroutine[object, object, None], None] = {}
+        """The spawned work that has not begun. A process may die, or the run may end, before it does."""
         self.fiber: Fiber | None = None
         """The fiber that is running."""
         self.fibers: dict[Fiber, None] = {}
@@ -92,6 +94,8 @@ class World:
 
     def dispose(self) -> None:
         """End the tasks that the run left unfinished. ``close()`` alone would not reach asynchronous generators."""
+        for work in self.unstarted:
+            work.close()
         for fiber in list(self.fibers):
             fiber.process.die()
             fiber.resume()
