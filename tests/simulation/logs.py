@@ -210,14 +210,8 @@ class Logs:
             Reads(self._world, service, replica, lambda: self._logs.get(replica.group, _Log()).frontier)
         replica.engine._callbacks = replica.engine._transport._callbacks = _Owner(replica, self.membership)
         replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
-        replica.note_violation = partial(self._protocol_violated, replica)
         watched = _Machine(state, partial(self._apply, replica, state), self._world.count)
         replica.applier._machine = replica.compaction._machine = watched
-
-    def _protocol_violated(self, replica: Replica, peer: int, what: str, now: float) -> None:
-        self._violate(
-            "nodes follow Raft's protocol", f"group {replica.group}: node {peer} sent {replica.node_id} {what}"
-        )
 
     def _propose(self, propose: Callable[..., Proposal], group: int, payload: bytes, now: float) -> Proposal:
         proposal = propose(group, payload, now)

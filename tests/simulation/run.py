@@ -37,7 +37,7 @@ from tests.simulation.change_plans import REMOVALS
 from tests.simulation.changes import Changes, join_addresses
 from tests.simulation.conditions import Conditions
 from tests.simulation.disk_plans import DISK_FAULTS
-from tests.simulation.failures import BrokenScenario, Failure, NoProgress, ReadsRealClock, unexpected
+from tests.simulation.failures import BrokenScenario, Failure, NoProgress, ReadsRealClock, Violation, unexpected
 from tests.simulation.faults import Nemesis
 from tests.simulation.foundings import Foundings
 from tests.simulation.idle import Idle
@@ -327,8 +327,10 @@ class Run:
             random.seed(f"{self.plan.seed}/global")
             yield
 
-    def _logged(self, level: int, message: str, arguments: object, exc_info: Any = None, **_: object) -> None:
-        """Fail the run for an exception that a server has caught and logged, because no code expected it."""
+    def _logged(self, level: int, message: str, arguments: object, exc_info: Any = None, **fields: object) -> None:
+        """Fail the run if a server logs a violation of Raft's protocol, or an exception that no code expected."""
+        if "violates Raft's protocol" in str(message):
+            self.world.violate(Violation("nodes follow Raft's protocol", str(fields["extra"])))
         error = sys.exception() if exc_info is True else exc_info
         if isinstance(error, Exception) and not isinstance(error, DISK_TROUBLE + DAMAGE):
             self.world.violate(unexpected(error, f"logged {message!r}"))

@@ -44,6 +44,7 @@ SAVED = {
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
 
+@pytest.mark.timeout(600)  # A wide plan alone takes half a minute of CPU time.
 @pytest.mark.parametrize(
     "kind", [pytest.param(kind, marks=[] if kind in ("locks", "recipes") else pytest.mark.long) for kind in KINDS]
 )
