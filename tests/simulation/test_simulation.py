@@ -54,6 +54,7 @@ def test_simulated_run_violates_no_guarantee(kind: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", SAVED)
 def test_saved_plan_passes(name: str) -> None:
     assert run(load(FOLDER / f"{name}.json")).violation == "", SAVED[name]
