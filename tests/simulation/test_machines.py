@@ -19,6 +19,8 @@ from tests.simulation.run import Run, run
 from tests.simulation.tenures import COVERED, SURVIVED
 from tests.simulation.zone_plans import WAYS
 
+pytestmark = pytest.mark.timeout(600)  # These runs use simulated time, and much CPU time beside other tests.
+
 DAY_S = 86_400
 
 

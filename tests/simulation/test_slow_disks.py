@@ -15,6 +15,8 @@ from tests.simulation.tenures import COVERED, EXCUSED, SUCCEEDED
 from tests.simulation.wide_plans import FAULT_S, SLOW_S, locks_per_group, wide_plan
 from tests.simulation.zone_plans import FIRST_DISK_FAULT_S, WAYS, spaced_plan
 
+pytestmark = pytest.mark.timeout(600)  # These runs use simulated time, and much CPU time beside other tests.
+
 AT_S = FIRST_DISK_FAULT_S
 ALL_WAYS = [(way, routers) for way in WAYS for routers in ((1,), (1, 2, 3))]
 ELECTED = "state: leader elected"
