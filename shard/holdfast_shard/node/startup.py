@@ -1,4 +1,4 @@
-"""What a node waits for at its start. It stays observable meanwhile: on standard output, to probes and to systemd."""
+"""Keeps a starting node observable while it waits: on standard output, to probes and to systemd."""
 
 from __future__ import annotations
 
