@@ -71,11 +71,15 @@ def on_lost(reason):
 
 
 async def lose_in_task(lock, options):
-    """Acquire the lock, and return its grant when that is lost."""
+    """Acquire the lock, and return its grant when that is lost.
+
+    This polls, because a task whose wait on ``lost`` has returned knows of the loss, and its block may acquire again.
+    """
     grant = await lock.acquire()
     report_grant(grant, options)
     grant = grant.hand_over()
-    await grant.lost
+    while grant.held:
+        await asyncio.sleep(STEP_S)
     report("stopped")
     return grant
 
