@@ -103,6 +103,30 @@ def test_default_release_is_founded_by_hand_and_grows_and_replaces_a_lost_volume
         pods.start(nodes[3]).finish(3)  # A pod that restarts before the scaling must not join again.
 
 
+@pytest.mark.soak
+def test_pods_run_several_nodes_and_one_command_removes_a_pod(plane: ControlPlane) -> None:
+    nodes, router = [f"holdfast-node-{number}" for number in range(4)], "holdfast-router"
+    plane.add_namespace("large", "restricted")
+    plane.add_volumes(4)
+    helm(plane, "install", "holdfast", "large", {"node": {"replicas": 4, "processes": 2}})
+    plane.await_scheduled("large", {"holdfast-node": 4, router: 1})
+    with closing(Pods(plane, "large")) as pods:
+        add_secret(pods, "holdfast-join", {"token": secrets.token_hex()})
+        hosts = {"node": ["node.holdfast.holdfast"], "router": ["router.holdfast.holdfast", router]}
+        issue(pods, {f"holdfast-{role}-tls": names for role, names in hosts.items()})
+        start(pods, *nodes, router)
+        founded = pods.execute(nodes[0], "holdfast", "init")
+        assert founded.returncode == 0, founded.stderr
+        keys = json.loads(founded.stdout)
+        pods.await_ready(router, *nodes)
+
+        left = pods.holdfast(router, keys, "node", "remove", f"{nodes[3]}.holdfast-node", "--yes", "--json")
+        expected = {f"{pod}.holdfast-node:{port}" for pod in nodes[:3] for port in (7001, 7302)}
+        assert {node["address"] for node in json.loads(left)["nodes"]} == expected
+        pods.running[nodes[3]].finish(3)
+        pods.holdfast(router, keys, *LOCK)
+
+
 def test_job_founds_once_and_after_its_time_leaves_empty_nodes_to_a_restore(plane: ControlPlane) -> None:
     name, values = (
         "holdfast-shop",
