@@ -43,6 +43,8 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     holder_lock: str = ""
     """The name that the holder held, if it is not the record's."""
     trace_id: str = ""
+    group: int = 0
+    """The group in which a hold was lost. Nodes of 0.7.0 omit it."""
 
 
 class StoredSpan(Struct, array_like=True, frozen=True, gc=False):

@@ -63,11 +63,11 @@ class Notes:
         if abs(now_ms - self._generation_ms) >= WAITS_KEPT_MS:
             self._waits, self._earlier_waits, self._generation_ms = {}, self._waits, now_ms
 
-    def note_loss(self, tenant: int, ended: EndedHold) -> None:
+    def note_loss(self, group: int, tenant: int, ended: EndedHold) -> None:
         name, token, *_, held_ms, _, reason, text, is_delegated, _ = ended
         if is_loss(reason) and self._outbox.admit(tenant, RecordKind.LOSS):
             detail = text or (_DELEGATED if is_delegated else "")
-            incident = Incident(Reason(reason).name.lower(), held_ms, holder_of(ended).party, token, detail)
+            incident = Incident(Reason(reason).name.lower(), held_ms, holder_of(ended).party, token, detail, group=group)
             self._add_incident(RecordKind.LOSS, tenant, name, incident)
 
     def note_wait(self, group: int, table: LockTable, waiter: Waiter, lock: Lock, outcome: int) -> None:
@@ -127,7 +127,7 @@ class GroupWitness:
 
     def on_hold_end(self, tenant: int, ended: EndedHold) -> None:
         try:
-            self._notes.note_loss(tenant, ended)
+            self._notes.note_loss(self._group, tenant, ended)
         except Exception:
             log.exception("cannot add a record to the history", extra={"group": self._group})
 
