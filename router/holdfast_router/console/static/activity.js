@@ -99,7 +99,8 @@ export const latencyPanel = (total, range) =>
   panel(
     `Times ${range.within}`,
     timesTable("Times in the range", TIMES, total),
-    hint("An acquire takes the request time, which is the service's own, plus the wait in the lock's queue, plus your network's delay."),
+    hint("An acquire takes the request time, which is the service's own, plus the wait in the lock's queue, plus your network's delay. " +
+      "These times omit the pauses after which the SDK retries a refused operation, so an acquire takes far longer while a quota throttles it."),
   );
 
 export function contendedPanel(scope, contended, range) {
