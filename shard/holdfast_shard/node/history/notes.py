@@ -67,7 +67,9 @@ class Notes:
         name, token, *_, held_ms, _, reason, text, is_delegated, _ = ended
         if is_loss(reason) and self._outbox.admit(tenant, RecordKind.LOSS):
             detail = text or (_DELEGATED if is_delegated else "")
-            incident = Incident(Reason(reason).name.lower(), held_ms, holder_of(ended).party, token, detail, group=group)
+            incident = Incident(
+                Reason(reason).name.lower(), held_ms, holder_of(ended).party, token, detail, group=group
+            )
             self._add_incident(RecordKind.LOSS, tenant, name, incident)
 
     def note_wait(self, group: int, table: LockTable, waiter: Waiter, lock: Lock, outcome: int) -> None:
