@@ -18,17 +18,28 @@ from panels import (
     bars,
     chart,
     colors,
-    counted_once,
+    counts,
     dashboard,
-    in_namespace,
+    deduplicated,
     latency,
     lines,
-    quantile,
-    rate,
     stat,
     table,
     text,
     variable,
+)
+from queries import (
+    SELECTABLE,
+    events,
+    in_namespace,
+    overall,
+    peak,
+    quantile,
+    rate,
+    top,
+    top_together,
+    troubled,
+    unsettled,
     with_pool,
 )
 from trace_panels import TRACE_VARIABLES, trace_rows
@@ -45,13 +56,43 @@ REQUEST_TIME = "Time from an admitted request's arrival at a router to its respo
 REFUSALS = "Attempts that were rejected or could not be completed, by reason, even if a retry succeeded."
 HELD_BY_ALL = "Locks held by all tenants. Like the quota `held`, this also counts offers and the windows of jobs."
 ALL_CLUSTERS = "Programs do not name their cluster, so this covers all that report to this Prometheus."
+FIRING = 'alertname=~"Holdfast.+",alertstate="firing",severity!="info"'
+CPU = rate(f"process_cpu_seconds_total{SERVERS}", "instance, process")
+DISK_FREE = "holdfast_disk_available_bytes / holdfast_disk_size_bytes"
+CLOCK = "holdfast_clock_ahead_seconds"
+DISCONNECTED = "1 - min by (instance) (holdfast_agent_upstream_connected)"
+
+
+def alerts(matchers: str = "") -> Json:
+    every, critical = (
+        f"max without (alertstate) (ALERTS{{{FIRING}{matchers}{more}}})" for more in ("", ',severity="critical"')
+    )
+    return table("Firing alerts", "Critical alerts, and then warnings. Normally empty.", every, first=critical)
+
+
+def refusals(title: str, matchers: str = "") -> Json:
+    queries = {
+        "{{tenant}}: {{reason}} {{pool}}": events(
+            f"holdfast_tenant_refusals_total{matchers}", "tenant, reason", 6, pool_of="tenant"
+        ),
+        "{{tenant}}: {{quota}} {{pool}}": events(
+            f"holdfast_tenant_quota_refusals_total{matchers}", "tenant, quota", 4, pool_of="tenant"
+        ),
+    }
+    return counts(title, REFUSALS, queries)
+
+
+def fullest(title: str, ratios: str) -> Json:
+    description = "Current usage as a percentage of the tenant's quota, for the fullest quotas."
+    return bars(title, description, f"sort_desc(topk(8, {ratios}))", "{{tenant}}: {{quota}}", "percentunit", FULLNESS)
+
 
 SERVICE_ROWS: list[Row] = [
     [
         stat(
             "Alerts",
             "Warnings and critical alerts that are currently firing.",
-            'count(ALERTS{alertname=~"Holdfast.+",alertstate="firing",severity!="info"}) or vector(0)',
+            f"count(ALERTS{{{FIRING}}}) or vector(0)",
             color=NONE_IS_GOOD,
         ),
         stat(
@@ -75,65 +116,51 @@ SERVICE_ROWS: list[Row] = [
         ),
         stat("Locks held", HELD_BY_ALL, "sum(max by (group) (holdfast_group_held))"),
     ],
+    [alerts()],
     "Traffic",
     [
         chart(
             "Busiest tenants",
             "Operations admitted per second.",
-            with_pool(f"topk(10, {rate(ADMITTED, 'tenant')})", "tenant"),
+            troubled(rate(ADMITTED, "tenant"), pool_of="tenant"),
             "{{tenant}} {{pool}}",
             "ops",
         ),
-        chart(
-            "Throttled tenants",
-            f"{REFUSALS} Normally empty.",
-            with_pool("topk(10, tenant_reason:holdfast_refusals:rate2m > 0)", "tenant"),
-            "{{tenant}}: {{reason}} {{pool}}",
-            "ops",
-        ),
-        chart(
+        refusals("Throttled tenants"),
+        counts(
             "Timeouts",
-            "Acquires whose wait timed out, per second.",
-            "topk(10, tenant:holdfast_timeouts:rate2m)",
-            "{{tenant}}",
-            "ops",
+            "Acquires whose wait timed out.",
+            {"{{tenant}}": events("holdfast_tenant_timeouts_total", "tenant")},
         ),
-        bars(
-            "Fullest quotas",
-            "Current usage as a percentage of the tenant's quota.",
-            "topk(6, tenant_quota:holdfast_used:ratio)",
-            "{{tenant}}: {{quota}}",
-            "percentunit",
-            FULLNESS,
-        ),
+        fullest("Fullest quotas", "tenant_quota:holdfast_used:ratio"),
     ],
     "Servers",
     [
         chart(
             "Disk sync p99",
             "Every grant waits until a majority of replicas have synced it to disk.",
-            "instance:holdfast_sync_seconds:p99_2m",
+            top("instance:holdfast_sync_seconds:p99_2m"),
             OF_SERVER,
             "s",
         ),
         chart(
             "Disk space used",
             "The file system of each node's data directory. A node stops when its disk is full.",
-            "1 - holdfast_disk_available_bytes / holdfast_disk_size_bytes",
+            top(f"1 - {DISK_FREE}", rank=f"1 - {overall(DISK_FREE, 'min')}"),
             OF_SERVER,
             "percentunit",
         ),
         chart(
             "Event loop delay p99",
             "How late a server's event loop runs its scheduled callbacks.",
-            "topk(10, instance:holdfast_event_loop_late_seconds:p99_2m)",
+            top("instance:holdfast_event_loop_late_seconds:p99_2m"),
             OF_SERVER,
             "s",
         ),
         chart(
             "Clock offset",
             "How far a node's clock is ahead of the clocks of most nodes.",
-            "holdfast_clock_ahead_seconds",
+            top(CLOCK, rank=f"abs({overall(CLOCK)}) + abs({overall(CLOCK, 'min')})"),
             OF_SERVER,
             "s",
         ),
@@ -142,14 +169,14 @@ SERVICE_ROWS: list[Row] = [
         chart(
             "CPU",
             "CPU usage of each process. A process can use at most one core.",
-            rate(f"process_cpu_seconds_total{SERVERS}", "instance, process"),
+            top(CPU, rank=peak(CPU)),
             OF_SERVER,
             "percentunit",
         ),
         chart(
             "Memory",
             "Resident memory of each server.",
-            f"process_resident_memory_bytes{SERVERS}",
+            top(f"process_resident_memory_bytes{SERVERS}"),
             OF_SERVER,
             "bytes",
         ),
@@ -178,30 +205,40 @@ SERVICE_ROWS: list[Row] = [
         chart(
             "Agents without a router",
             "Agents that cannot reach any router. Their locks will expire.",
-            "sum(1 - min by (instance) (holdfast_agent_upstream_connected))",
-            "agents",
+            troubled(DISCONNECTED, rank=overall(DISCONNECTED, "min")),
+            "{{instance}}",
         ),
     ],
     Collapsed(
         "Programs that send the SDK's metrics to the collector",
         [
-            chart(
+            counts(
                 "Locks lost by programs",
-                f"Locks that a program lost while it relied on them, per second. {ALL_CLUSTERS}",
-                rate('holdfast_client_holds_total{outcome="lost"}', "job"),
-                "{{job}}",
-                "ops",
+                f"Locks that a program lost while it relied on them. {ALL_CLUSTERS}",
+                {"{{job}}": events('holdfast_client_holds_total{outcome="lost"}', "job")},
             ),
-            chart(
+            counts(
                 "Acquires by programs",
                 f"Acquires that have ended, as the programs count them. {ALL_CLUSTERS}",
-                rate("holdfast_client_acquires_total", "job, outcome"),
-                "{{job}}: {{outcome}}",
-                "ops",
+                {
+                    "{{job}}: {{outcome}}": " or ".join(
+                        events(f'holdfast_client_acquires_total{{outcome{test}"ok"}}', "job, outcome", count)
+                        for test, count in (("=", 4), ("!=", 6))
+                    )
+                },
             ),
         ],
     ),
 ]
+
+
+def of_tenants(metric: str, matchers: str) -> str:
+    return f'{metric}{{tenant=~"$tenant",{matchers}}}'
+
+
+def once(gauge: str, by: str) -> str:
+    """Sum a gauge of a tenant's page, which every router reports."""
+    return f"sum by ({by}) (max without (instance, process) ({gauge}))"
 
 
 def used(quota: str) -> str:
@@ -214,31 +251,40 @@ HOLD = latency("Hold", f"Time of each hold, {ENDED}", "holdfast_tenant_hold_seco
 HANDOVER = latency(
     "Hand-over", "Time from a release to the next waiter's grant.", "holdfast_tenant_handover_seconds", "tenant", TENANT
 )
-NOT_GRANTED = lines(
+NOT_GRANTED = counts(
     "Acquires not granted",
     "Acquires that found the lock held and ended without it. `busy` counts those that did not wait.",
     {
-        "{{tenant}}: timeout": rate(f"holdfast_tenant_timeouts_total{TENANT}", "tenant"),
-        "{{tenant}}: {{reason}}": rate(f"holdfast_tenant_acquires_failed_total{TENANT}", "tenant, reason"),
+        "{{tenant}}: timeout": events(f"holdfast_tenant_timeouts_total{TENANT}", "tenant", 5),
+        "{{tenant}}: {{reason}}": events(f"holdfast_tenant_acquires_failed_total{TENANT}", "tenant, reason", 5),
+    },
+)
+LOSS_REASONS = "expired|stolen|forced|session_ended"
+LOSSES = of_tenants("holdfast_tenant_holds_ended_total", f'reason=~"{LOSS_REASONS}"')
+OTHER_ENDS = of_tenants("holdfast_tenant_holds_ended_total", f'reason!~"{LOSS_REASONS}"')
+HOLDS_ENDED = counts(
+    "How holds end",
+    "A hold that expires keeps others waiting for its whole TTL.",
+    {"{{reason}}": events(OTHER_ENDS, "reason", 4), "{{tenant}}: {{reason}}": events(LOSSES, "tenant, reason", 6)},
+)
+LIST_LOSSES = "`holdfast locks lost` and the console's Losses page name the locks and their holders."
+LOST = counts(
+    "Lost locks by reason",
+    f"Holds that expired, were stolen or broken, or were lost with their session. {LIST_LOSSES}",
+    {"{{tenant}}: {{reason}}": events(LOSSES, "tenant, reason")},
+)
+OPERATIONS = lines(
+    "Operations",
+    "Operations that routers admitted or rejected.",
+    {
+        "admitted": rate(of_tenants("holdfast_admission_operations_total", 'outcome="admitted"'), "outcome"),
+        "{{tenant}}: {{outcome}}": troubled(
+            rate(of_tenants("holdfast_admission_operations_total", 'outcome!="admitted"'), "tenant, outcome"), 9
+        ),
     },
     "ops",
 )
-HOLDS_ENDED = chart(
-    "How holds end",
-    "A hold that expires keeps others waiting for its whole TTL.",
-    rate(f"holdfast_tenant_holds_ended_total{TENANT}", "reason"),
-    "{{reason}}",
-    "ops",
-)
-LOSSES = 'holdfast_tenant_holds_ended_total{tenant=~"$tenant",reason=~"expired|stolen|forced|session_ended"}'
-LIST_LOSSES = "`holdfast locks lost` and the console's Losses page name the locks and their holders."
-LOST = chart(
-    "Lost locks by reason",
-    f"Holds that expired, were stolen or broken, or were lost with their session. {LIST_LOSSES}",
-    rate(LOSSES, "tenant, reason"),
-    "{{tenant}}: {{reason}}",
-    "ops",
-)
+TENANT_ALERTS = alerts(',tenant=~"$tenant"')
 ESTIMATE = "Total for the selected time range, estimated from samples. Use `holdfast usage` for billing."
 TOTALS = [
     stat(
@@ -278,31 +324,9 @@ request_latency = partial(
 TENANT_ROWS: list[Row] = [
     TOTALS[:3],
     TOTALS[3:],
+    [TENANT_ALERTS],
     "Quotas",
-    [
-        bars(
-            "Quota used",
-            "Current usage as a percentage of the tenant's quota.",
-            f"tenant_quota:holdfast_used:ratio{TENANT}",
-            "{{tenant}}: {{quota}}",
-            "percentunit",
-            FULLNESS,
-        ),
-        chart(
-            "Operations",
-            "Operations that routers admitted or rejected.",
-            rate(f"holdfast_admission_operations_total{TENANT}", "outcome"),
-            "{{outcome}}",
-            "ops",
-        ),
-        chart(
-            "Refusals",
-            f"{REFUSALS} Normally empty.",
-            f"tenant_reason:holdfast_refusals:rate2m{TENANT} > 0",
-            "{{tenant}}: {{reason}}",
-            "ops",
-        ),
-    ],
+    [fullest("Quota used", f"tenant_quota:holdfast_used:ratio{TENANT}"), OPERATIONS, refusals("Refusals", TENANT)],
     "Locks",
     [NOT_GRANTED, LOST],
     "Latency",
@@ -311,13 +335,25 @@ TENANT_ROWS: list[Row] = [
     *trace_rows("Routers must export traces: see Tracing in the manual."),
     "API keys",
     [
-        chart(
+        lines(
             "Operations by key",
-            "`holdfast key list` shows when and from which addresses each key was last used.",
-            rate(f"holdfast_key_operations_total{TENANT}", "key, kind") + " > 0",
-            "{{key}}: {{kind}}",
+            "`holdfast key list TENANT` shows each key's name, and when and from which addresses it was last used.",
+            {
+                "{{tenant}}, key {{key}}: {{kind}}": troubled(
+                    rate(of_tenants("holdfast_key_operations_total", 'kind!="refused"'), "tenant, key, kind")
+                )
+            },
             "ops",
-        )
+        ),
+        counts(
+            "Refusals by key",
+            "Operations that routers rejected.",
+            {
+                "{{tenant}}, key {{key}}": events(
+                    of_tenants("holdfast_key_operations_total", 'kind="refused"'), "tenant, key"
+                )
+            },
+        ),
     ],
 ]
 
@@ -332,32 +368,14 @@ OWN_ROWS: list[Row] = [
         *TOTALS[:3],
     ],
     TOTALS[3:],
+    [TENANT_ALERTS],
     "Quotas",
     [
-        bars(
-            "Quota used",
-            "Current usage as a percentage of the quota.",
-            f"max by (quota) (holdfast_tenant_used{TENANT} / (holdfast_tenant_quota{TENANT} > 0))",
-            "{{quota}}",
-            "percentunit",
-            FULLNESS,
+        fullest(
+            "Quota used", f"max by (tenant, quota) (holdfast_tenant_used{TENANT} / (holdfast_tenant_quota{TENANT} > 0))"
         ),
-        chart(
-            "Operations",
-            "Operations that all routers admitted or rejected.",
-            rate(f"holdfast_admission_operations_total{TENANT}", "outcome"),
-            "{{outcome}}",
-            "ops",
-        ),
-        lines(
-            "Refusals",
-            f"{REFUSALS} Normally 0.",
-            {
-                "{{reason}}": rate(f"holdfast_tenant_refusals_total{TENANT}", "reason"),
-                "{{quota}}": rate(f"holdfast_tenant_quota_refusals_total{TENANT}", "quota"),
-            },
-            "ops",
-        ),
+        OPERATIONS,
+        refusals("Refusals", TENANT),
     ],
     "Locks",
     [
@@ -367,8 +385,8 @@ OWN_ROWS: list[Row] = [
         chart(
             "Deadlocks",
             "Cycles of callers that wait for each other. `holdfast deadlocks` shows them.",
-            f"sum(max without (instance, process) (holdfast_tenant_deadlocks_current{TENANT}))",
-            "deadlocks",
+            troubled(once(f"holdfast_tenant_deadlocks_current{TENANT}", "tenant")),
+            "{{tenant}}",
         ),
     ],
     "Jobs and queues",
@@ -377,20 +395,24 @@ OWN_ROWS: list[Row] = [
             "Jobs",
             "Jobs by the outcome of their last run, and those whose next run has not started in time.",
             {
-                "{{outcome}}": f"sum by (outcome) (max without (instance, process) (holdfast_tenant_jobs{TENANT}))",
-                "overdue": f"sum(max without (instance, process) (holdfast_tenant_jobs_overdue{TENANT}))",
+                "{{outcome}}": once(of_tenants("holdfast_tenant_jobs", 'outcome!~"failed|lost"'), "outcome"),
+                "{{tenant}}: {{outcome}}": troubled(
+                    once(of_tenants("holdfast_tenant_jobs", 'outcome=~"failed|lost"'), "tenant, outcome"), 4
+                ),
+                "{{tenant}}: overdue": troubled(once(f"holdfast_tenant_jobs_overdue{TENANT}", "tenant"), 3),
             },
         ),
         table(
             "Last outcomes",
-            "The last run of up to 100 jobs. The console lists all of them.",
-            f"max by (name, outcome) (holdfast_job_last_outcome{TENANT})",
+            "The last run of up to 100 jobs, failures first. The console lists all of them.",
+            once(f"holdfast_job_last_outcome{TENANT}", "tenant, name, outcome"),
+            first=once(of_tenants("holdfast_job_last_outcome", 'outcome=~"failed|lost"'), "tenant, name, outcome"),
         ),
         chart(
             "Queues",
-            "Offered names that are available or claimed. Shows the ten largest counts among the first 100 queues.",
-            f"topk(10, max by (queue, state) (holdfast_queue_offers{TENANT}))",
-            "{{queue}}: {{state}}",
+            "Offered names that are available or claimed, in the first 100 queues.",
+            troubled(once(f"holdfast_queue_offers{TENANT}", "tenant, queue, state")),
+            "{{tenant}}, {{queue}}: {{state}}",
         ),
     ],
     "Latency",
@@ -402,6 +424,9 @@ OWN_ROWS: list[Row] = [
 
 OF_GROUP = "group {{group}}"
 OF_GROUP_AND_POOL = "group {{group}} {{pool}}"
+LEADER_CHANGES = f"holdfast_group_leader_changes_total{GROUP}"
+VOTERS, WANTED_VOTERS = f"holdfast_group_members{GROUP}", "max(holdfast_controller_wanted_replicas)"
+SLOTS, WANTED_SLOTS = f"holdfast_controller_slots{GROUP}", f"max by (group) (holdfast_controller_wanted_slots{GROUP})"
 GROUP_ROWS: list[Row] = [
     [
         stat(
@@ -439,7 +464,10 @@ GROUP_ROWS: list[Row] = [
         chart(
             "Leader changes",
             "Leader changes in the preceding ten minutes.",
-            f"round(max by (group) (increase(holdfast_group_leader_changes_total{GROUP}[10m])))",
+            troubled(
+                f"round(max by (group) (increase({LEADER_CHANGES}[10m])))",
+                rank=overall(rate(LEADER_CHANGES, "group")),
+            ),
             OF_GROUP,
         ),
     ],
@@ -447,13 +475,13 @@ GROUP_ROWS: list[Row] = [
         chart(
             "Replica lag",
             "Entries that were committed a minute earlier and have not been applied yet.",
-            f"replica:holdfast_lag_entries:offset1m{GROUP}",
+            troubled(f"replica:holdfast_lag_entries:offset1m{GROUP}"),
             f"{OF_GROUP} on {OF_SERVER}",
         ),
         chart(
             "Members away",
             "The number of group members to which each node has no connection.",
-            f"max by (instance, process) (holdfast_group_members_away{GROUP})",
+            troubled(f"max by (instance, process) (holdfast_group_members_away{GROUP})"),
             OF_SERVER,
         ),
     ],
@@ -469,30 +497,32 @@ GROUP_ROWS: list[Row] = [
             "Voters",
             "The replicas that count towards each group's majority, and the number that shard groups should have.",
             {
-                OF_GROUP: f"max by (group) (holdfast_group_members{GROUP} and holdfast_group_leading == 1)",
-                "wanted": "max(holdfast_controller_wanted_replicas)",
+                OF_GROUP: top(
+                    f"max by (group) ({VOTERS} and holdfast_group_leading == 1)",
+                    9,
+                    rank=unsettled(VOTERS, f"on () group_left () {WANTED_VOTERS}"),
+                ),
+                "wanted": WANTED_VOTERS,
             },
         ),
         chart(
             "Learners",
             "New replicas that do not vote yet.",
-            f"max by (group) (holdfast_controller_learners{GROUP})",
+            troubled(f"max by (group) (holdfast_controller_learners{GROUP})"),
             OF_GROUP,
         ),
     ],
     [
-        lines(
+        chart(
             "Slots",
             "The slots that each group has, and those that it should have.",
-            {
-                OF_GROUP: f"max by (group) (holdfast_controller_slots{GROUP})",
-                f"{OF_GROUP} wanted": f"max by (group) (holdfast_controller_wanted_slots{GROUP})",
-            },
+            top_together({"": f"max by (group) ({SLOTS})", "wanted": WANTED_SLOTS}, unsettled(SLOTS, WANTED_SLOTS)),
+            "group {{group}} {{line}}",
         ),
         chart(
             "Groups waiting",
             "Groups that are not yet as wanted, by the obstacle. `holdfast cluster show` names them.",
-            "max by (reason) (holdfast_controller_groups_waiting)",
+            troubled("max by (reason) (holdfast_controller_groups_waiting)"),
             "{{reason}}",
         ),
     ],
@@ -516,7 +546,7 @@ GROUP_ROWS: list[Row] = [
         chart(
             "Entries",
             "Log entries committed per second. One entry can contain many operations.",
-            with_pool(rate(f"holdfast_group_commit_seconds_count{GROUP}", "group"), "group"),
+            top(rate(f"holdfast_group_commit_seconds_count{GROUP}", "group"), pool_of="group"),
             OF_GROUP_AND_POOL,
         ),
     ],
@@ -525,19 +555,19 @@ GROUP_ROWS: list[Row] = [
         chart(
             "Queued at routers",
             "Operations waiting to be sent to a group. The number grows when a group is overloaded.",
-            with_pool(f"sum by (group) (holdfast_group_waiting{GROUP})", "group"),
+            troubled(f"sum by (group) (holdfast_group_waiting{GROUP})", pool_of="group"),
             OF_GROUP_AND_POOL,
         ),
         chart(
             "Locks held",
             HELD_BY_ALL,
-            with_pool(f"max by (group) (holdfast_group_held{GROUP})", "group"),
+            top(f"max by (group) (holdfast_group_held{GROUP})", pool_of="group"),
             OF_GROUP_AND_POOL,
         ),
         chart(
             "Log in memory",
             "The size of each group's log in memory. Snapshots reduce it.",
-            f"max by (group) (holdfast_group_log_bytes{GROUP})",
+            top(f"max by (group) (holdfast_group_log_bytes{GROUP})"),
             OF_GROUP,
             "bytes",
         ),
@@ -545,21 +575,20 @@ GROUP_ROWS: list[Row] = [
 ]
 
 NO_WAIT = 'holdfast_tenant_wait_seconds_bucket{tenant=~"$tenant",le="0.001"}'
+CONTENDED = f"1 - {rate(NO_WAIT, 'tenant')} / {rate(f'holdfast_tenant_wait_seconds_count{TENANT}', 'tenant')}"
 CONTENTION_ROWS: list[Row] = [
     [
-        chart(
-            "Waiters by tenant", "Acquires that are waiting for a lock.", f"topk(10, {used('waiters')})", "{{tenant}}"
-        ),
+        chart("Waiters by tenant", "Acquires that are waiting for a lock.", troubled(used("waiters")), "{{tenant}}"),
         chart(
             "Waiters by group",
             "Waiting acquires of all tenants. A single high line suggests a single hot lock.",
-            with_pool("max by (group) (holdfast_group_waiters)", "group"),
+            troubled("max by (group) (holdfast_group_waiters)", pool_of="group"),
             OF_GROUP_AND_POOL,
         ),
         chart(
             "Contended acquires",
             "Among grants and failed waits, the percentage that waited for 1 ms or longer.",
-            f"1 - {rate(NO_WAIT, 'tenant')} / {rate(f'holdfast_tenant_wait_seconds_count{TENANT}', 'tenant')}",
+            troubled(CONTENDED, rank=peak(CONTENDED)),
             "{{tenant}}",
             "percentunit",
         ),
@@ -568,12 +597,10 @@ CONTENTION_ROWS: list[Row] = [
     [
         HOLDS_ENDED,
         NOT_GRANTED,
-        chart(
+        counts(
             "Recalls from agents",
             "How often another client requested a lock that an agent was holding, across all tenants.",
-            f"topk(10, {rate('holdfast_agent_recalls_total', 'instance')})",
-            "{{instance}}",
-            "ops",
+            {"{{instance}}": events("holdfast_agent_recalls_total", "instance")},
         ),
     ],
     [
@@ -594,15 +621,14 @@ def write(file: Path, board: Json) -> None:
 
 
 def main(directory: Path, tenant_directory: Path | None = None) -> None:
-    tenants, groups = in_namespace("holdfast_tenant_quota"), in_namespace("holdfast_group_led")
-    tenant = variable("tenant", tenants, several=True)
-    own = dashboard("usage", counted_once(OWN_ROWS), tenant, *TRACE_VARIABLES, found_by="holdfast_tenant_quota")
+    tenant, group = (variable(label, in_namespace(metric), several=True) for label, metric in SELECTABLE.items())
+    own = dashboard("usage", deduplicated(OWN_ROWS), tenant, *TRACE_VARIABLES, found_by="holdfast_tenant_quota")
     if tenant_directory is not None:
         write(tenant_directory / "dashboard.json", own)
     for name, rows, variables in (
         ("service", SERVICE_ROWS, []),
         ("tenant", TENANT_ROWS, [tenant, *TRACE_VARIABLES]),
-        ("group", GROUP_ROWS, [variable("group", groups, several=True)]),
+        ("group", GROUP_ROWS, [group]),
         ("contention", CONTENTION_ROWS, [tenant]),
     ):
         # With a prefix, because Grafana's sidecar puts the dashboards of all products into one folder.

@@ -1,12 +1,13 @@
-"""Builds Grafana's JSON for the queries, panels, variables and layout of the dashboards in ``dashboards.py``."""
+"""Builds Grafana's JSON for the panels, variables and layout of the dashboards in ``dashboards.py``."""
 
 from __future__ import annotations
 
 import copy
 import re
-from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
+
+from queries import LINES_MAX, counted_once, in_namespace, peak, quantile, top_together
 
 Json = dict[str, Any]
 
@@ -25,33 +26,7 @@ GRID_WIDTH = 24
 HEIGHTS = {"stat": 4, "text": 5}
 CHART_HEIGHT = 8
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
-METRIC = re.compile(r"\b((?:\w+:)?(?:holdfast(?!_client_)|process)_[\w:]+|up|ALERTS)\b(?:\{(.*?)\})?")
 LAST = {"calcs": ["lastNotNull"], "fields": "", "values": False}
-
-# Queries.
-
-
-def in_namespace(query: str) -> str:
-    """Restrict a query's server metrics to the selected cluster. Without namespaces, the empty selection matches.
-
-    The SDK's metrics are exempt, because they have the namespace of their collector, which may run anywhere.
-    """
-    return METRIC.sub(lambda found: f'{found[1]}{{namespace=~"$namespace"{"," + found[2] if found[2] else ""}}}', query)
-
-
-def rate(counter: str, by: str) -> str:
-    return f"sum by ({by}) (rate({counter}[$__rate_interval]))"
-
-
-def quantile(part: float, histogram: str, by: str, matchers: str = "") -> str:
-    return f"histogram_quantile({part}, {rate(f'{histogram}_bucket{matchers}', f'{by}, le')})"
-
-
-def with_pool(query: str, label: str) -> str:
-    """Add the label ``pool`` to results by "tenant" or "group". With a single pool, the results are unchanged."""
-    pools = f"topk by ({label}) (1, holdfast_{label}_info)"
-    return f"({query}) * on ({label}) group_left (pool) {pools} or on ({label}) ({query})"
-
 
 # Panels.
 
@@ -108,7 +83,17 @@ def lines(title: str, description: str, queries: dict[str, str], unit: str = "sh
         "tooltip": {"mode": "multi", "sort": "desc"},
     }
     field = {"unit": unit, "color": {"mode": "palette-classic"}, "custom": style}
+    if any("topk" in query for query in queries.values()):
+        description += f" Shows at most {LINES_MAX} lines, those that stand out most in the time range."
     return panel("timeseries", title, description, queries, field, options)
+
+
+def counts(title: str, description: str, queries: dict[str, str]) -> Json:
+    """Return a chart of ``events``, which are too rare for a rate per second."""
+    made = lines(title, f"{description} Each point counts the preceding rate interval, usually a minute.", queries)
+    made["fieldConfig"]["defaults"]["decimals"] = 0
+    made["fieldConfig"]["defaults"]["custom"]["lineInterpolation"] = "stepAfter"
+    return made
 
 
 def chart(title: str, description: str, query: str, legend: str, unit: str = "short") -> Json:
@@ -117,18 +102,19 @@ def chart(title: str, description: str, query: str, legend: str, unit: str = "sh
 
 def latency(title: str, description: str, histogram: str, by: str, matchers: str, *, exemplars: bool = False) -> Json:
     """Return a chart of the median and the 99th percentile. Set ``exemplars`` only if the histogram has them."""
-    queries = {
-        f"{by} {{{{{by}}}}} p{percent}": quantile(percent / 100, histogram, by, matchers) for percent in (50, 99)
-    }
+    queries = {f"p{percent}": quantile(percent / 100, histogram, by, matchers) for percent in (50, 99)}
+    query = top_together(queries, f"{peak(queries['p99'])} >= 0")  # An idle histogram has the quantile NaN.
     if exemplars:
         description += " Dots link to traces, if Prometheus stores exemplars."
-    made = lines(title, description, queries, "s")
-    made["targets"][-1]["exemplar"] = exemplars
+    made = chart(title, description, query, f"{by} {{{{{by}}}}} {{{{line}}}}", "s")
+    made["targets"][0]["exemplar"] = exemplars
     return made
 
 
-def table(title: str, description: str, query: str) -> Json:
-    """Return a table panel that shows only the labels of the query's results."""
+def table(title: str, description: str, query: str, first: str = "") -> Json:
+    """Return a table of the labels of the query's results. It starts with those that the query ``first`` also has."""
+    if first:
+        query = f"sort_desc(2 * {first} or {query})"
     made = panel("table", title, description, {"": query}, {}, {"showHeader": True})
     made["targets"][0]["format"] = "table"
     made["transformations"] = [{"id": "organize", "options": {"excludeByName": {"Time": True, "Value": True}}}]
@@ -156,14 +142,13 @@ def variable(label: str, metric: str, *, several: bool = False) -> Json:
     return made | everything if several else made
 
 
-def counted_once(rows: list[Row]) -> list[Row]:
-    """Return rows that count a series once if several routers report it, as they do on a tenant's page."""
-    once = partial(re.sub, r"\b(?:rate|increase)\(.+?\]\)", r"max without (instance, process) (\g<0>)")
+def deduplicated(rows: list[Row]) -> list[Row]:
+    """Return rows in whose queries each series is ``counted_once``."""
     rows = copy.deepcopy(rows)
     for row in rows:
         for cell in row if isinstance(row, list) else ():
             for target in cell["targets"]:
-                target["expr"] = once(target["expr"])
+                target["expr"] = counted_once(target["expr"])
     return rows
 
 

@@ -6,11 +6,13 @@ them to other tenants, not even "All". They avoid the tag ``error``, which finds
 
 from __future__ import annotations
 
-from panels import Collapsed, Json, Row, in_namespace, variable
+from panels import Collapsed, Json, Row, variable
+from queries import in_namespace
 
 SLOW = "100ms"
 TRACES_MAX = 20
 JAEGER_NOTE = " Needs Grafana 12.0.2 or later. Some earlier versions always show an empty table."
+TEMPO_NOTE = f" Shows the latest {TRACES_MAX}. Before version 2.8, Tempo returns the first that it finds."
 TENANT_ID = "${tenant_traced:doublequote}"
 
 TRACE_VARIABLES: list[Json] = [
@@ -25,7 +27,7 @@ def jaeger_search(tags: str = "", **more: str) -> Json:
 
 
 def tempo_search(condition: str) -> Json:
-    query = f"{{ span.holdfast.tenant = {TENANT_ID} && {condition} }}"
+    query = f"{{ span.holdfast.tenant = {TENANT_ID} && {condition} }} with (most_recent=true)"
     return {"queryType": "traceql", "query": query, "tableType": "traces", "filters": []}
 
 
@@ -55,6 +57,6 @@ def trace_rows(source: str) -> list[Row]:
         )
         for kind, note, slow, failed in (
             ("jaeger", JAEGER_NOTE, jaeger_search(minDuration=SLOW), jaeger_search(" holdfast.failed=true")),
-            ("tempo", "", tempo_search(f"duration > {SLOW}"), tempo_search("status = error")),
+            ("tempo", TEMPO_NOTE, tempo_search(f"duration > {SLOW}"), tempo_search("status = error")),
         )
     ]

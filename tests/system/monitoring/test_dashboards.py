@@ -100,7 +100,7 @@ def is_found(target: dict[str, Any], tenant: str, service: str, span: Any) -> bo
         has_tags = tags.items() <= attributes.items()
         return has_tags and service == target["service"] and took_ms >= int(target.get("minDuration", "0ms")[:-2])
     key, value, least_ms = re.fullmatch(
-        r'{ span\.(\S+) = "(.*)" && (?:duration > (\d+)ms|status = error) }', target["query"]
+        r'{ span\.(\S+) = "(.*)" && (?:duration > (\d+)ms|status = error) } with \(most_recent=true\)', target["query"]
     ).groups()
     return attributes.get(key) == value and (took_ms > int(least_ms) if least_ms else has_failed)
 

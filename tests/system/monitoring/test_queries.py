@@ -142,7 +142,9 @@ def test_every_query_returns_data(cluster: WatchedCluster) -> None:
         for variable in dashboard["templating"]["list"]:
             queries |= set(re.findall(r"label_values\((.+), \w+\)", variable["query"]))
     values = {"namespace": "", "tenant": ".+", "group": ".+", "__rate_interval": "1m", "__range": "1h"}
-    empty = {Template(query).substitute(values) for query in queries}
+    # Panels leave out the series that are 0 throughout, and no alert needs to be firing.
+    unfiltered = {re.sub(r"\) > (0|scalar)", r") > -1 + \1", query) for query in queries if "ALERTS" not in query}
+    empty = {Template(query).substitute(values) for query in unfiltered}
 
     def still_empty() -> set[str]:
         empty.difference_update([query for query in empty if cluster.query(query)])

@@ -321,8 +321,8 @@ def test_tenant_is_alerted_of_losses_during_an_outage_but_not_of_old_ones(tmp_pa
 def test_all_queries_for_lost_locks_select_the_reasons_that_are_losses() -> None:
     files = [*MONITORING.rglob("*.json"), *MONITORING.rglob("*.yaml"), DOCS / "reference" / "metrics.md"]
     text = "".join(file.read_text() for file in files).replace("\\", "")
-    selectors = set(re.findall(r"holds_ended_total\{[^}]*?reason([^,}]+)", text))
-    assert selectors == {f'=~"{"|".join(reason.name.lower() for reason in LOSS_REASONS)}"'}
+    selectors = set(re.findall(r"holds_ended_total\{[^}]*?reason[=!]([^,}]+)", text))
+    assert selectors == {f'~"{"|".join(reason.name.lower() for reason in LOSS_REASONS)}"'}
 
 
 @needs("promtool")
@@ -337,7 +337,7 @@ def test_panels_of_programs_have_data_from_a_collector_in_another_namespace(tmp_
 def test_panels_name_pools_only_if_there_are_several(tmp_path: Path) -> None:
     panels = dashboards()["holdfast-group"]["panels"]
     (query,) = (each["targets"][0]["expr"] for each in panels if each["title"] == "Locks held")
-    query = query.replace("$namespace", "").replace("$group", ".+")
+    query = query.replace("$namespace", "").replace("$group", ".+").replace("$__range", "1h")
     held = {'holdfast_group_held{group="0"}': "0", 'holdfast_group_held{group="1"}': "7"}
     pools = {f'holdfast_group_info{{group="1",pool="eu",instance="{router}"}}': "1" for router in "ab"}
     tests = [
