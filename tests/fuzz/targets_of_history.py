@@ -38,7 +38,7 @@ def history_requests() -> list[bytes]:
         _WRITE, _CHART, history.Probe(True), history.Export(7, 0), history.Import(encode(_COPY)),
         history.Prune([(1, 1)], NOW_MS), history.Erase({7: 2}), history.FindRates(1, [(1, 1)]),
         history.FindRecords(1, [1, 2], (1, 1), 0, NOW_MS + 1, 10, "a", "k", (NOW_MS + 1, 0, 0)),
-        history.FindOwners(1, [1], (0, 0), 10),
+        history.FindOwners(1, [1], (0, 0), 10), history.ExportRecords(1), history.ImportRecords(encode(_COPY.records)),
     )  # fmt: skip
     return list(map(encode, requests))
 

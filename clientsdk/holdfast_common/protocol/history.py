@@ -7,7 +7,7 @@ append fields with defaults. Times are Unix milliseconds, and a range includes i
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Raw, Struct
@@ -164,10 +164,25 @@ Marks = dict[Count, Count]
 """The number of the last change that a recorder has of each writer."""
 
 
+def merge_marks(all_marks: Iterable[Marks]) -> Marks:
+    """Return the marks of a recorder that has the changes of all these."""
+    merged: Marks = {}
+    for marks in all_marks:
+        merged.update({writer: mark for writer, mark in marks.items() if mark > merged.get(writer, 0)})
+    return merged
+
+
+def count_missing(marks: Marks, wanted: Marks) -> int:
+    """Return how many of the ``wanted`` changes a recorder with these marks lacks."""
+    return sum(max(mark - marks.get(writer, 0), 0) for writer, mark in wanted.items())
+
+
 class Probe(Struct, array_like=True, frozen=True, tag=1):
     """Check the recorder. Returns :class:`Progress`."""
 
     with_marks: bool = False
+    keeps_buffer: bool = False
+    """Whether the marks may omit buffered reports. Those of a retired recorder never do."""
 
 
 class Progress(Struct, array_like=True, frozen=True):
@@ -176,6 +191,8 @@ class Progress(Struct, array_like=True, frozen=True):
     is_retired: bool
     """Whether the node has no replica of the meta group, and keeps its file only until the others have copied it."""
     marks: Marks
+    early_records: int = 0
+    """The number of new rows that :class:`ImportRecords` has stored since the process started."""
 
 
 class Write(Struct, array_like=True, frozen=True, tag=2):
@@ -298,6 +315,25 @@ class RecordPage(Struct, array_like=True, frozen=True):
     has_more: bool
 
 
+class ExportRecords(Struct, array_like=True, frozen=True, tag=30):
+    """Read the next records of one kind, of all writers. Returns :class:`ExportedRecords`."""
+
+    kind: Count
+    after: Position = (0, 0, 0)
+
+
+class ExportedRecords(Struct, array_like=True, frozen=True):
+    last: Position | None
+    """The position after which further records may follow, or None if these are the last."""
+    rows: bytes
+
+
+class ImportRecords(Struct, array_like=True, frozen=True, tag=31):
+    """Store the ``rows`` of an :class:`ExportedRecords`, ahead of the marks. Returns None."""
+
+    rows: bytes
+
+
 class FindOwners(Query, array_like=True, frozen=True, tag=20):
     """List the tenants after ``after`` that have records of these kinds, in order. Returns ``list[Owner]``."""
 
@@ -306,7 +342,10 @@ class FindOwners(Query, array_like=True, frozen=True, tag=20):
     limit: Count
 
 
-Request = Probe | Write | Export | Import | Prune | Erase | FindPoints | FindRates | FindRecords | FindOwners
+Request = (
+    Probe | Write | Export | Import | ExportRecords | ImportRecords | Prune | Erase
+    | FindPoints | FindRates | FindRecords | FindOwners
+)  # fmt: skip
 
 
 LOW_DISK: Final = f"the node's disk has less than {HISTORY_FREE_BYTES >> 30} GiB free, so it keeps no history"

@@ -345,6 +345,8 @@ HISTORY_RECORDS_MAX: Final = 200
 HISTORY_CONTENDED_MAX: Final = 5
 HISTORY_CONTENDED_BYTES_MAX: Final = 1024
 """The number and the total size of the contended names in one point."""
+HISTORY_STALL_S: Final = 20.0
+"""The time without progress after which no change of the cluster waits for a recorder."""
 HISTORY_QUERY_S: Final = 1.0
 """The CPU time after which a recorder ends a query."""
 HISTORY_RESPONSE_S: Final = 3.0

@@ -72,6 +72,17 @@ class MemoryStatus(msgspec.Struct):
     """The number of tenants that cannot grow because of this node."""
 
 
+class RecorderStatus(msgspec.Struct, frozen=True):
+    """The state of the process that keeps a node's copy of the history."""
+
+    state: str
+    """``starting``, ``complete``, ``copying``, ``incomplete`` if the missing rows do not arrive, or ``stopped``."""
+    percent: int = 0
+    """The part of the history's changes that the recorder has."""
+    why: str = ""
+    """The reason why the recorder has stopped or is incomplete."""
+
+
 class NodeStatus(msgspec.Struct):
     """The status of one node. A tenant's key sees only ``node``, ``up`` and ``down_since_ms``."""
 
@@ -114,6 +125,8 @@ class NodeStatus(msgspec.Struct):
     """The node's mean CPU use in the last five minutes, or None if it has started since or does not report it."""
     memory: MemoryStatus | None = None
     """The memory that the node has left, or None if it does not check that."""
+    recorder: RecorderStatus | None = None
+    """The node's recorder, or None if the node should have no copy of the history or does not report it."""
 
 
 class AdmissionStatus(msgspec.Struct):

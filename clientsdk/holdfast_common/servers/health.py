@@ -12,7 +12,14 @@ import msgspec
 from holdfast_common.protocol.limits import CPU_WINDOW_S
 from holdfast_common.protocol.machines import Machines
 from holdfast_common.protocol.messages import META_GROUP
-from holdfast_common.protocol.status import ClusterStatus, GroupStatus, MemoryStatus, NodeStatus, RouterStatus
+from holdfast_common.protocol.status import (
+    ClusterStatus,
+    GroupStatus,
+    MemoryStatus,
+    NodeStatus,
+    RecorderStatus,
+    RouterStatus,
+)
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
 from holdfast_common.protocol.zones import format_numbers
 
@@ -33,6 +40,7 @@ class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
         "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
         "router", "partial", "slow", "closed", "zone", "unreached", "addresses", "cpu", "memory", "violation",
+        "history",
     ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
@@ -111,6 +119,8 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", nodes)
         if node.memory is not None and node.memory.largest:
             yield Finding("memory", f"{name} {_describe_memory(node.memory)}", nodes)
+        if node.recorder is not None and (text := describe_recorder(node.node, node.recorder)):
+            yield Finding("history", text, nodes)
         for replica in node.groups:
             if count := replica.protocol_violations:
                 text = (
@@ -134,6 +144,17 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
         if router.up and not router.reported:
             yield Finding("partial", f"router {router.name} runs an earlier release, so its figures are missing")
         yield from _server_warnings(f"router {router.name}", (), router)
+
+
+def describe_recorder(node: int, recorder: RecorderStatus) -> str:
+    """Return what is wrong with a node's copy of the history, or an empty string."""
+    if recorder.state == "stopped":
+        return f"node {node} keeps no history, because its recorder has stopped: {recorder.why}"
+    if recorder.state == "incomplete":
+        return f"node {node} has only {recorder.percent} % of the history: {recorder.why}"
+    if recorder.state == "copying":
+        return f"node {node} is copying the history ({recorder.percent} %): erase no other disk until it is done"
+    return ""
 
 
 def _find_slow_disks(cluster: ClusterStatus) -> dict[int, Finding]:

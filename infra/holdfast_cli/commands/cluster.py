@@ -100,7 +100,7 @@ def _event_row(event: ClusterEvent) -> tuple[str, ...]:
 
 @cluster.command()
 def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
-    """Wait until every group has its wanted replicas and slots, and show the progress.
+    """Wait until every group has its wanted replicas and slots and the history is copied, and show the progress.
 
     The exit code is 75 if the cluster has not settled in time.
     """

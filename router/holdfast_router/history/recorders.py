@@ -21,6 +21,7 @@ from holdfast_common.protocol.history import (
     Write,
     decode_reply,
 )
+from holdfast_common.protocol.layout import GroupLayout
 from holdfast_common.protocol.limits import BUSY_RETRY_MS, HISTORY_RESPONSE_S, TOKEN_MAX
 from holdfast_common.protocol.messages import META_GROUP, Msg
 
@@ -62,11 +63,22 @@ class Recorders:
         """The connected nodes that would run a recorder if they had a replica of the meta group."""
         return sorted(node for node in self._nodes.live if self._nodes.welcomes[node].keeps_history)
 
+    @property
+    def meta_layout(self) -> GroupLayout | None:
+        """The layout of the meta group, or None if the cluster is as it was formed."""
+        layout = self._nodes.layout
+        return layout.groups[META_GROUP] if layout else None
+
+    @property
+    def members(self) -> set[int]:
+        """The voters of the meta group, and the nodes that are about to become voters."""
+        record, meta = self._directory.record, self.meta_layout
+        groups = record.groups if record else ()
+        voters = {node for each in groups if each.group == META_GROUP for node in each.members}
+        return voters.union(meta.newcomers if meta else ())
+
     def _candidates(self) -> list[int]:
-        record = self._directory.record
-        members = (
-            {node for each in record.groups if each.group == META_GROUP for node in each.members} if record else ()
-        )
+        members = self.members
         return [node for node in self.able if node in members]
 
     async def ask(self, node: int, request: Request, result: type[T], timeout_s: float = HISTORY_RESPONSE_S) -> T:

@@ -21,7 +21,7 @@ from ..admission.limiter import RateLimiter
 from ..dispatch.nodes import NodeConnections
 from ..meta.directory import Directory
 from ..peers import Peers
-from .copying import copy_rows, prune_tenants
+from .copying import Copier, prune_tenants
 from .recorders import HistoryFailed, Recorders
 from .source import RouterSource
 
@@ -57,6 +57,7 @@ class Reporter:
         self._nodes = nodes
         self._peers = peers
         self.recorders = Recorders(nodes, directory)
+        self._copier = Copier(self.recorders)
         self.outbox = Outbox(f"router {peers.own_record.identity}", directory.cluster_clock.now_ms)
         self._source = RouterSource(limiter, directory.meters, requests, self.outbox)
         self._node_reports = ReportQueue()
@@ -82,6 +83,7 @@ class Reporter:
     def on_node_up(self) -> None:
         if self._task is None and (self.recorders.able or self._node_record_listeners):
             self._task = asyncio.create_task(self._run(), name="history")
+            self._copier.start(lambda: self.is_courier)
 
     @property
     def is_running(self) -> bool:
@@ -139,8 +141,7 @@ class Reporter:
                 self.outbox.now_ms() - int(1000 * self._directory.silence_s) - PRUNE_EVERY_ROUNDS * self.round_ms
             )
             await prune_tenants(self.recorders, self._directory, before_ms)
-        if len(self.recorders.able) > 1:
-            await copy_rows(self.recorders)
+        await self._copier.copy()
 
     async def _deliver(self) -> None:
         """Deliver the waiting reports. They keep waiting while no recorder works or the tenants are unknown."""
@@ -196,6 +197,7 @@ class Reporter:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._copier.close()
         if self._task is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_S):

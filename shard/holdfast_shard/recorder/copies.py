@@ -1,4 +1,4 @@
-"""Copies a writer's rows from one recorder to another, in the order of their changes."""
+"""Copies rows from one recorder to another: each writer's in the order of their changes, and some records early."""
 
 from __future__ import annotations
 
@@ -11,7 +11,15 @@ from typing import Any, Final
 from msgspec import Struct
 
 from holdfast_common.protocol.frames import decoder, encode
-from holdfast_common.protocol.history import Count, Export, Exported, Marks, decode_point
+from holdfast_common.protocol.history import (
+    Count,
+    Export,
+    Exported,
+    ExportedRecords,
+    ExportRecords,
+    Marks,
+    decode_point,
+)
 
 from . import retention
 from .schema import INSERTS
@@ -20,6 +28,8 @@ from .writer import decode_span
 COPY_BYTES: Final = 256 << 10
 """The size of one piece. It shares a connection with lock operations."""
 ROW_OVERHEAD_BYTES: Final = 48
+
+RecordRow = tuple[Count, Count, Count, Count, Count, Count, str, str, bytes]
 
 
 class Copy(Struct, array_like=True):
@@ -30,11 +40,12 @@ class Copy(Struct, array_like=True):
     through: Count
     floors: dict[Count, Count]
     points: list[tuple[Count, Count, Count, Count, Count, Count, bytes]] = []
-    records: list[tuple[Count, Count, Count, Count, Count, Count, str, str, bytes]] = []
+    records: list[RecordRow] = []
     spans: list[tuple[Count, Count, str, Count, Count, Count, bytes]] = []
 
 
 decode_copy = decoder(Copy)
+decode_records = decoder(list[RecordRow])
 
 
 def parse_copy(rows: bytes) -> Copy:
@@ -55,9 +66,9 @@ def export(db: sqlite3.Connection, request: Export) -> Exported:
     copy = Copy(request.writer, request.after, marks(db).get(request.writer, 0), retention.floors(db))
     size = 0
     with ExitStack() as cursors:
-        for change, table, row in heapq.merge(*(_changes(db, table, request, cursors) for table in INSERTS)):
+        for change, table, row in heapq.merge(*(_changes(db, table, copy, cursors) for table in INSERTS)):
             getattr(copy, table).append(row)
-            size += ROW_OVERHEAD_BYTES + sum(len(value) for value in row if isinstance(value, str | bytes))
+            size += _size_of(row)
             if size >= COPY_BYTES:
                 copy.through = change
                 break
@@ -66,10 +77,37 @@ def export(db: sqlite3.Connection, request: Export) -> Exported:
     return Exported(copy.through, rows)
 
 
-def _changes(db: sqlite3.Connection, table: str, request: Export, cursors: ExitStack) -> Iterator[tuple[int, str, Any]]:
-    query = f"SELECT * FROM {table} WHERE writer = ? AND change > ? ORDER BY change"
-    rows = cursors.enter_context(closing(db.execute(query, (request.writer, request.after))))
+def _changes(db: sqlite3.Connection, table: str, copy: Copy, cursors: ExitStack) -> Iterator[tuple[int, str, Any]]:
+    """Return a writer's rows up to its mark. The records beyond it have come early, and have holes between them."""
+    query = f"SELECT * FROM {table} WHERE writer = ? AND change > ? AND change <= ? ORDER BY change"
+    rows = cursors.enter_context(closing(db.execute(query, (copy.writer, copy.after, copy.through))))
     return ((row[1], table, row) for row in rows)
+
+
+def _size_of(row: tuple[object, ...]) -> int:
+    return ROW_OVERHEAD_BYTES + sum(len(value) for value in row if isinstance(value, str | bytes))
+
+
+def export_records(db: sqlite3.Connection, request: ExportRecords) -> ExportedRecords:
+    query = "SELECT * FROM records WHERE kind = ? AND (at, writer, change) > (?, ?, ?) ORDER BY at, writer, change"
+    found, size, last = [], 0, None
+    with closing(db.execute(query, (request.kind, *request.after))) as cursor:
+        for row in cursor:
+            found.append(row)
+            size += _size_of(row)
+            if size >= COPY_BYTES:
+                last = row[3], row[0], row[1]
+                break
+    rows = encode(found)
+    decode_records(rows)
+    return ExportedRecords(last, rows)
+
+
+def store_records(db: sqlite3.Connection, rows: list[RecordRow]) -> int:
+    """Store the records that lie beyond their writers' marks, and return how many of them are new."""
+    known = marks(db)
+    beyond = [row for row in rows if row[1] > known.get(row[0], 0)]
+    return db.executemany(INSERTS["records"], beyond).rowcount if beyond else 0
 
 
 def store(db: sqlite3.Connection, copy: Copy) -> None:

@@ -17,7 +17,7 @@ from holdfast_common.protocol.limits import HISTORY_BYTES_MIN, HISTORY_FREE_BYTE
 
 from . import retention
 from .channel import CORRUPT_FILE, FILE, FILES, WAL_FILE
-from .schema import FORMAT, PAGE_BYTES, SCHEMA
+from .schema import FORMAT, PAGE_BYTES, SCHEMA, SQLITE_MIN
 from .writer import Writer
 
 RESERVE_BYTES_MAX: Final = 32 << 20
@@ -112,6 +112,8 @@ class HistoryFile:
             return 0
 
     def _open(self) -> Writer:
+        if sqlite3.sqlite_version_info < SQLITE_MIN:
+            raise Unusable("SQLite must be {}.{} or later, got {}".format(*SQLITE_MIN, sqlite3.sqlite_version))
         self._check_room()
         if not self._size_of(FILE):
             (self._directory / WAL_FILE).unlink(missing_ok=True)

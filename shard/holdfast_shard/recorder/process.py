@@ -8,10 +8,12 @@ import traceback
 from collections.abc import Callable
 from io import BufferedReader
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from .channel import EXIT_ERASED, REQUEST_HEADER, RESPONSE_HEADER
-from .file import HistoryFile
-from .service import Recorder
+
+if TYPE_CHECKING:
+    from .service import Recorder
 
 
 def serve(directory: str, size_bytes: int) -> int:
@@ -25,6 +27,12 @@ def serve(directory: str, size_bytes: int) -> int:
     def warn(text: str) -> None:
         send(text.encode(errors="replace"), is_warning=True)
 
+    try:
+        from .file import HistoryFile  # noqa: PLC0415 - see the error
+        from .service import Recorder  # noqa: PLC0415
+    except ImportError as error:
+        warn(f"the history needs a Python with the module sqlite3: {error}")
+        return 1
     try:
         return _respond(Recorder(HistoryFile(Path(directory), size_bytes, warn)), node.makefile("rb"), send)
     except Exception:  # noqa: BLE001 - the node logs it, and starts another recorder

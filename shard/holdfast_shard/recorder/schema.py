@@ -6,6 +6,8 @@ from typing import Final
 
 FORMAT: Final = 1
 """The format version, which is SQLite's ``user_version``."""
+SQLITE_MIN: Final = (3, 24)
+"""The first version with ``ON CONFLICT DO UPDATE``."""
 PAGE_BYTES: Final = 8192
 """A page holds a point with all its contended names, which would otherwise need an overflow page."""
 
@@ -76,8 +78,8 @@ PRAGMA journal_mode = WAL;
 
 INSERTS: Final = {
     "points": "INSERT OR REPLACE INTO points VALUES (?, ?, ?, ?, ?, ?, ?)",
-    "records": "INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+    "records": "INSERT OR IGNORE INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
     "spans": "INSERT OR REPLACE INTO spans VALUES (?, ?, ?, ?, ?, ?, ?)",
 }
 """The statement that stores a row in each table that recorders copy. A row starts with its writer and change number,
-and ends with its body."""
+and ends with its body. Records never change, but one may be copied twice."""

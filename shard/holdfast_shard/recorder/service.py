@@ -36,6 +36,7 @@ class Recorder:
         self._buffered_bytes = 0
         self._now_ms = 0
         self._is_retired = False
+        self._early_records = 0
         self._paid_until_s: dict[int, float] = {}
         """The time at which each tenant will have paid for its queries."""
         self.is_erased = False
@@ -57,19 +58,22 @@ class Recorder:
     def _execute(self, request: Request, size: int, waited_s: float) -> bytes:
         if isinstance(request, history.Write):
             return self._write(request, size)
-        if isinstance(request, history.Probe) and not request.with_marks:
-            return success(self._progress(with_marks=False))
+        if isinstance(request, history.Probe):
+            if request.with_marks and (self._is_retired or not request.keeps_buffer):
+                self._flush()
+            return success(self._progress(with_marks=request.with_marks))
         if isinstance(request, _Query) and waited_s > HISTORY_RESPONSE_S:
             return failure(Failure.REJECTED, "the router no longer waits for this query")
         self._flush()
         if isinstance(request, _Query):
             return self._query(request, is_late=waited_s > BACKLOG_S)
         result: object = None
-        if isinstance(request, history.Probe):
-            result = self._progress(with_marks=True)
-        elif isinstance(request, history.Export):
+        if isinstance(request, history.Export):
             with self._file.use() as writer:
                 result = copies.export(writer.db, request)
+        elif isinstance(request, history.ExportRecords):
+            with self._file.use() as writer:
+                result = copies.export_records(writer.db, request)
         elif isinstance(request, history.Erase):
             self._erase(request.marks)
         else:
@@ -98,12 +102,16 @@ class Recorder:
                 retention.expire(writer.db, self._now_ms)
             self._maintain()
 
-    def _change(self, request: history.Import | history.Prune) -> None:
+    def _change(self, request: history.Import | history.ImportRecords | history.Prune) -> None:
         if isinstance(request, history.Import):
             copy = copies.parse_copy(request.rows)
             with self._file.use() as writer:
                 copies.store(writer.db, copy)
                 retention.expire(writer.db, self._now_ms)
+        elif isinstance(request, history.ImportRecords):
+            rows = copies.decode_records(request.rows)
+            with self._file.use() as writer:
+                self._early_records += copies.store_records(writer.db, rows)
         else:
             with self._file.use() as writer:
                 retention.prune(writer.db, set(request.tenants), request.before_ms)
@@ -116,7 +124,8 @@ class Recorder:
     def _progress(self, *, with_marks: bool) -> history.Progress:
         with self._file.use() as writer:
             marks = copies.marks(writer.db)
-            return history.Progress(sum(marks.values()), self._is_retired, marks if with_marks else {})
+            changes = sum(marks.values())
+        return history.Progress(changes, self._is_retired, marks if with_marks else {}, self._early_records)
 
     def _erase(self, copied: history.Marks) -> None:
         marks = self._progress(with_marks=True).marks

@@ -182,7 +182,7 @@ class ClusterInfo(Struct, frozen=True, omit_defaults=True):
     level: int
     """The level of the meta group. The shape can be changed from level 5 on."""
     settled: bool
-    """Whether the controller has confirmed that the voters and slots of all groups are as wanted."""
+    """Whether the controller has confirmed that all voters and slots are as wanted, and no history is being copied."""
     wanted: WantedInfo
     """The settings that the controller works towards."""
     nodes: list[NodeInfo]

@@ -135,6 +135,7 @@ spec:
             min by (namespace) (holdfast_controller_settled) == 0
             unless sum by (namespace) (holdfast_controller_groups_waiting{reason="pinned"} > 0)
               == sum by (namespace) (holdfast_controller_groups_waiting)
+            unless sum by (namespace) (delta(holdfast_history_copied_ratio[2m]) > 0)
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -237,6 +238,36 @@ spec:
               The disk of {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
               is over 90 % full, or will be full within 4 hours.
             runbook: docs/operations/runbooks.md#holdfastdiskfilling
+
+        - alert: HoldfastHistoryShortOfDisk
+          expr: holdfast_disk_available_bytes < 2 * 2^30 and on (namespace, instance, process) holdfast_history_recording
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              The disk of {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              has less than 2 GiB free. Its history is deleted to keep 1 GiB free.
+            runbook: docs/operations/runbooks.md#holdfasthistoryshortofdisk
+
+        - alert: HoldfastRecorderStopped
+          expr: holdfast_history_recording == 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              Node {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              keeps no history, because its recorder has stopped.
+            runbook: docs/operations/runbooks.md#holdfastrecorderstopped
+
+        - alert: HoldfastHistoryIncomplete
+          expr: holdfast_history_copied_ratio < 1 unless delta(holdfast_history_copied_ratio[2m]) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              Node {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }}
+              lacks a part of the history, and is not receiving it.
+            runbook: docs/operations/runbooks.md#holdfasthistoryincomplete
 
         - alert: HoldfastSlowDisk
           expr: instance:holdfast_sync_seconds:p99_2m > 0.1

@@ -100,6 +100,13 @@ function nodeState({ node, up, down_since_ms }, shape) {
   return [health, state !== "active" && `, ${state}`, zone ? `, in zone ${zone}` : null];
 }
 
+function historyState(recorder) {
+  if (!recorder) return "–";
+  const { state, percent } = recorder;
+  const kind = { stopped: "bad", incomplete: "bad", copying: "warn" }[state] ?? null;
+  return h("span", { class: kind }, state, ["copying", "incomplete"].includes(state) && `, ${percent} %`);
+}
+
 function servers(shape, nodes, routers, warnings) {
   const row = (name, node, server, state) => {
     const marked = (kind, text) =>
@@ -116,6 +123,7 @@ function servers(shape, nodes, routers, warnings) {
         marked("loop", times(server.loop_late_ms)),
         marked("clock", ahead === null ? "–" : `${ahead < 0 ? "−" : "+"}${elapsed(Math.abs(ahead) * 1000)}`),
         marked("certificate", ends.length ? new Date(Math.min(...ends) * 1000).toISOString().slice(0, 10) : "–"),
+        historyState(server.recorder),
         state,
       ],
     };
@@ -126,7 +134,7 @@ function servers(shape, nodes, routers, warnings) {
     ...routers.map((one, at) => row(`Router ${one.name}`, at ? null : ROUTER, one, routerState(one, at === 0))),
   ];
   const figures = ["Process", "Disk sync", "Event loop lag", "Clock", "Certificate expires"].map((title) => [title, "figure"]);
-  return table("Servers", [["Server"], ["Address"], ...figures, ["State"]], rows, "");
+  return table("Servers", [["Server"], ["Address"], ...figures, ["History"], ["State"]], rows, "");
 }
 
 function settledState(shape, nodes, troubles) {
@@ -150,7 +158,7 @@ function controller(shape, nodes, troubles) {
   const leadsOf = ({ node }) => shape.nodes.find((one) => one.node === node)?.leads ?? 0;
   const led = machinesOf(nodes).map(({ name, members }) => `${members.reduce((sum, one) => sum + leadsOf(one), 0)} on ${name}`);
   const obstacles = shape.waiting.map(({ group, reason, detail }) => ({
-    key: `${group} ${reason}`,
+    key: detail,
     cells: [nameOf(group), reason.replaceAll("_", " "), sentence(detail)],
   }));
   const moves = host.waiting.filter((text) => !shape.waiting.some(({ detail }) => detail === text));

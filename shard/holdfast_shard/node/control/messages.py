@@ -7,6 +7,8 @@ from typing import Final, Literal
 import msgspec
 
 from holdfast_common.protocol.frames import decoder
+from holdfast_common.protocol.history import Marks
+from holdfast_common.protocol.status import RecorderStatus
 from holdfast_shard.machine.move_records import MoveStatus
 from holdfast_shard.raft.voters import VoterList
 
@@ -46,6 +48,20 @@ class Survey(msgspec.Struct, frozen=True):
     """The length of a pause. A hold pins its slot if it is older than that."""
 
 
+class RecorderReport(msgspec.Struct, frozen=True):
+    status: RecorderStatus | None = None
+    marks: Marks | None = None
+    """The changes that the recorder has, or None if it does not work."""
+    is_complete: bool = False
+    """Whether it has caught up with the other recorders, apart from their latest rounds."""
+    is_advancing: bool = False
+    """Whether it is starting or catching up, and has not stalled."""
+    is_retired: bool = False
+    """Whether ``marks`` are final, because the recorder accepts no further reports."""
+    retiring_s: float | None = None
+    """The time since a controller has retired it."""
+
+
 class NodeReport(msgspec.Struct, frozen=True):
     """A node's response to SURVEY."""
 
@@ -72,6 +88,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     lost_peers: tuple[int, ...] | None = None
     """The nodes to which this node has had no connection for so long that the others would have noticed their death.
     Release 0.5.0 does not report them."""
+    recorder: RecorderReport | None = None
+    """The node's recorder, or None with ``history-size`` 0 and up to release 0.7.0."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -103,6 +121,14 @@ class History(msgspec.Struct, frozen=True):
     """The seconds since each group was last moved for balance."""
 
 
+class HistorySteps(msgspec.Struct, frozen=True):
+    marks: Marks | None = None
+    """The changes that the recorders have together, or None while one is starting."""
+    retiring: tuple[int, ...] = ()
+    """The outgoing voters of the meta group whose recorders must accept no further reports."""
+    is_meta_group_waiting: bool = False
+
+
 class Steps(msgspec.Struct, frozen=True):
     """The result of one round of the controller, which it sends to every node with that node's transfers."""
 
@@ -120,6 +146,7 @@ class Steps(msgspec.Struct, frozen=True):
     """The version of the controller's layout."""
     claims_to_end: dict[int, int] = {}
     """The groups that should end the claims of release 0.4.0, each with the move that makes this necessary."""
+    recorders: HistorySteps = HistorySteps()
 
 
 class MoveRequest(msgspec.Struct, frozen=True):

@@ -18,6 +18,7 @@ from holdfast_shard.machine import META_GROUP
 from holdfast_shard.machine.meta_state.layout import Added, Committed, Joined, Record, Wanted, Zoned
 from holdfast_shard.machine.move_records import MoveStatus
 
+from .history_plan import HistoryPlan
 from .leader_plan import find_leaders, replicas_by_group, why_not_successor
 from .messages import Configure, NodeReport, ReplicaReport, Transfer
 from .placement import place_replicas, wanted_size
@@ -52,6 +53,9 @@ class MembershipPlan:
             if not is_ready
         }
         """The group that each node is catching up on. A node receives one snapshot at a time."""
+        self.history = HistoryPlan(layout.groups[META_GROUP], reports)
+        self.waits_for_history = False
+        """Whether the meta group delays its next step for a copy of the history."""
         self.records: list[Record] = []
         self.learners: dict[int, tuple[int, ...]] = {}
         self.configures: list[Configure] = []
@@ -171,9 +175,14 @@ class MembershipPlan:
         if report.config_index != group.index:
             return _waiting(group, "catching_up", "is committing a change of its voters")
         self._choose_learners(group, leader)
+        disconnected = self.disconnected_outgoing_voters(group, leader)
+        # The group waits only at an odd size, and never instead of replacing a voter that is down.
+        may_wait = group.group == META_GROUP and len(group.voters) % 2 == 1 and not (disconnected and group.newcomers)
+        if may_wait and (obstacle := self.history.obstacle()):
+            self.waits_for_history = True
+            return obstacle
         if _has_surplus(group, size):
             return self._remove_voter(group, leader)
-        disconnected = self.disconnected_outgoing_voters(group, leader)
         next_newcomers = self._next_newcomers(group, disconnected)
         ready = [node for node in next_newcomers if self.can_promote(group, report, node)]
         if group.outgoing and not disconnected:

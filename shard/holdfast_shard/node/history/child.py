@@ -33,6 +33,9 @@ EXIT_POLL_S: Final = 0.01
 REQUEST_OVERHEAD_BYTES: Final = 1024
 """The memory for which a waiting request counts, beside its body."""
 
+STARTING: Final = "the recorder is not running"
+"""The text with which requests are rejected unless the recorder has failed."""
+
 Respond = Callable[[bytes], None]
 
 log = logging.getLogger("holdfast.node")
@@ -55,18 +58,22 @@ class RecorderProcess:
         self._pending_bytes = 0
         self._silent_ticks = 0
         self._is_closing = False
+        self._last_warning = ""
+        """The last line of the recorder's last frame, if that was a warning."""
+        self._why_stopped = STARTING
         self._throttle = LogThrottle()
 
     def start(self) -> None:
         """Start the recorder, unless it is running."""
         if not self._is_closing and (self._task is None or self._task.done()):
+            self._why_stopped = STARTING
             self._task = asyncio.create_task(self._supervise(), name="recorder")
 
     def send(self, body: bytes, respond: Respond) -> None:
         """Pass on a request, and call ``respond`` once with the encoded reply."""
         size = REQUEST_OVERHEAD_BYTES + len(body)
         if self._writer is None or self._writer.is_closing():
-            respond(failure(Failure.REJECTED, "the recorder is not running"))
+            respond(failure(Failure.REJECTED, self._why_stopped))
         elif self._pending and self._pending_bytes + size > HISTORY_QUEUE_BYTES:
             respond(failure(Failure.REJECTED, "the recorder is too slow"))
         else:
@@ -97,7 +104,8 @@ class RecorderProcess:
                 code, why = None, str(error)
             if self._is_closing or (code == channel.EXIT_ERASED and not self._context()[1]):
                 return
-            log.warning("the recorder has stopped and will be restarted", extra={"why": why})
+            self._why_stopped = self._last_warning or why
+            log.warning("the recorder has stopped and will be restarted", extra={"why": self._why_stopped})
             pause_s = RESTART_S if self._loop.time() - started_s > RESTART_S_MAX else pause_s
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RESTART_S_MAX)
@@ -137,7 +145,7 @@ class RecorderProcess:
 
     async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Pass on responses until the recorder exits or hangs, and then fail the remaining requests."""
-        self._writer, self._silent_ticks = writer, 0
+        self._writer, self._silent_ticks, self._last_warning = writer, 0, ""
         ticker = asyncio.create_task(self._tick(writer), name="recorder's ticks")
         try:
             with suppress(asyncio.IncompleteReadError, OSError):
@@ -150,10 +158,11 @@ class RecorderProcess:
             writer.transport.abort()
             pending, self._pending, self._pending_bytes, self._writer = self._pending, deque(), 0, None
             for respond, _ in pending:
-                respond(failure(Failure.UNKNOWN, "the recorder has stopped"))
+                respond(failure(Failure.UNKNOWN, self._last_warning or "the recorder has stopped"))
 
     def _on_frame(self, body: bytes, is_warning: bool) -> None:
         self._silent_ticks = 0
+        self._last_warning = body.decode().rstrip().rpartition("\n")[2] if is_warning else ""
         if not is_warning:
             respond, size = self._pending.popleft()
             self._pending_bytes -= size

@@ -23,6 +23,7 @@ from ..environment import Clocks, NodeEnvironment
 from ..telemetry.tenant_totals import TenantTotals
 from .notes import GroupWitness, Notes
 from .source import NodeSource
+from .watch import RecorderWatch
 
 
 class NodeHistory:
@@ -46,6 +47,7 @@ class NodeHistory:
         self._notes = Notes(node, self.outbox)
         totals.new_witness = partial(GroupWitness, self._notes)
         self._recorder = environment.new_recorder(self._context) if environment.new_recorder else None
+        self.watch = RecorderWatch(self._recorder, lambda: META_GROUP in engine.services) if self._recorder else None
         self._has_file = self._recorder is not None and environment.disk.exists(FILE)
         self._courier: Connection | None = None
         """The connection on which a router last took the reports."""
@@ -57,12 +59,14 @@ class NodeHistory:
         return self._round_ms, self._recorder is not None
 
     def _context(self) -> tuple[int, int]:
-        has_replica = META_GROUP in self._engine.services
-        return self.outbox.now_ms(), max(self._meta_replicas(), 1) if has_replica else 0
+        is_retired = self.watch is None or self.watch.is_retired
+        return self.outbox.now_ms(), 0 if is_retired else max(self._meta_replicas(), 1)
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._end_rounds(), name="history")
         self.start_recorder()
+        if self.watch is not None:
+            self.watch.start()
 
     def start_recorder(self) -> None:
         """Start the recorder if this node has a replica of the meta group, or a file that the others must copy."""
@@ -119,5 +123,7 @@ class NodeHistory:
             self._task.cancel()
             with suppress(asyncio.CancelledError):
                 await self._task
+        if self.watch is not None:
+            self.watch.close()
         if self._recorder is not None:
             await self._recorder.close()

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from opentelemetry.metrics import Observation
 
 from holdfast_common.protocol.security.tls import Certificates
-from holdfast_common.protocol.status import MemoryStatus
+from holdfast_common.protocol.status import MemoryStatus, RecorderStatus
 from holdfast_common.servers.telemetry.histogram import Durations
 from holdfast_common.servers.telemetry.metrics import HistogramSeries, Instruments, Observe, observe_value
 from holdfast_shard.machine import META_GROUP, Machine, MetaMachine
@@ -76,10 +76,14 @@ class NodeMetrics:
         self._memory_status = memory
         self._memory: list[MemoryStatus] = []
         """The result of the last check of the memory, unless the guard is off."""
+        self._watch = executor.recorder
+        self._recorder: list[RecorderStatus] = []
+        """The state of the recorder, if this node should have a copy of the history."""
         self.tenants = TenantMetrics(totals, tenant_ids)
         self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], refresh=self._refresh)
         self._create_instruments()
         self._create_memory_instruments()
+        self._create_history_instruments()
         create_controller_metrics(self.instruments, controller, executor)
         self.tenants.create(self.instruments)
 
@@ -99,7 +103,20 @@ class NodeMetrics:
         meta = machines.get(META_GROUP)
         self._backed_up_s = [meta.backed_up_ms / 1000] if isinstance(meta, MetaMachine) else []
         self._memory = [memory] if (memory := self._memory_status()) is not None else []
+        self._recorder = [status] if self._watch and (status := self._watch.status()) else []
         self.tenants.collect()
+
+    def _create_history_instruments(self) -> None:
+        self.instruments.gauge(
+            "history.recording",
+            lambda: (Observation(int(each.state != "stopped")) for each in self._recorder),
+            "Whether the recorder works, on nodes that should have a copy of the history",
+        )
+        self.instruments.gauge(
+            "history.copied_ratio",
+            lambda: (Observation(each.percent / 100) for each in self._recorder if each.state != "stopped"),
+            "Part of the history that this node's recorder has",
+        )
 
     def _create_instruments(self) -> None:
         counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram

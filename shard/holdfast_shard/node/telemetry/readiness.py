@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from holdfast_common.protocol.layout import Layout
+from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.servers.health import CATCH_UP_S
 from holdfast_shard.node.control.eligibility import has_applied, leader_commit
 from holdfast_shard.raft.replica import Replica
@@ -34,9 +35,15 @@ class VoterChanges:
         return self._now() - self._changed_at < VOTERS_STABLE_S
 
 
-def why_not_voting(node: int, layout: Layout) -> str:
-    """Return why the node does not vote yet wherever it should, or an empty string if it does."""
-    if pending := [group.group for group in layout.groups if node in group.newcomers]:
+def why_not_voting(node: int, layout: Layout, *, is_meta_group_delayed: bool = False) -> str:
+    """Return why the node does not vote yet wherever it should, or an empty string if it does.
+
+    A node does not wait for the meta group while that keeps its old voters for a copy of the history.
+    """
+    pending = [group.group for group in layout.groups if node in group.newcomers]
+    if is_meta_group_delayed and pending == [META_GROUP]:
+        return ""
+    if pending:
         return f"the node does not vote yet in groups {pending}"
     node_layout = layout.node(node)
     return "the node is joining" if node_layout is None or node_layout.state == "joining" else ""

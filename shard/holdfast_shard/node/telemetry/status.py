@@ -86,6 +86,7 @@ def _health_status(node: NodeParts) -> dict[str, object]:
         "loop_late_ms": percentiles_ms(node.engine.recent_loop_lags),
         "cpu_cores": node.cpu_use.cores() if node.cpu_use else None,
         "memory": node.memory_guard.status(),
+        "recorder": node.executor.recorder.status() if node.executor.recorder else None,
         "clock_ahead_s": round(node.clocks.ahead_s(), 3),
         "slow": node.executor.slow_reason,
         "unreached": node.eligibility.why_unreached() if node.eligibility.must_hand_over else "",
