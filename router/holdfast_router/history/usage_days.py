@@ -89,8 +89,10 @@ class DayReader:
 
     async def _owners(self, principal: Principal, tenant_id: str, first: Owner) -> list[Owner]:
         """Return the tenants that the caller has selected and may see, in order. Of all tenants, return a page."""
-        if principal.tenant == OPERATOR and tenant_id and self._directory.find_tenant(tenant_id) is None:
-            return await self._deleted_owners(tenant_id)
+        if principal.tenant == OPERATOR and tenant_id:
+            tenant = self._directory.find_tenant(tenant_id)
+            if tenant is None or tenant.number != OPERATOR:
+                return await self._owners_of_id(tenant_id, tenant)
         scope = scope_of(self._directory, principal, tenant_id, allow_all=True)
         if scope.tenant is not None:
             return [owner_of(scope.tenant)]
@@ -100,13 +102,17 @@ class DayReader:
         owners = {first, *stored, *(owner_of(self._directory.tenants[number]) for number in numbers)}
         return sorted(each for each in owners if each[0] != OPERATOR)
 
-    async def _deleted_owners(self, tenant_id: str) -> list[Owner]:
+    async def _owners_of_id(self, tenant_id: str, current: Tenant | None) -> list[Owner]:
+        """Return all tenants that have had an id, in order."""
         until_ms = self._directory.cluster_clock.now_ms() + DAY_MS
         query = FindRecords(OPERATOR, [RecordKind.USAGE], None, 0, until_ms, LIST_PAGE_MAX, key=deletion_key(tenant_id))
         page = await self._recorders.query(query, RecordPage)
-        if not page.records:
+        owners = {(each.record.tenant, each.created_ms) for each in page.records}
+        if current is not None:
+            owners.add(owner_of(current))
+        if not owners:
             raise NotFound(f"there is no tenant {tenant_id!r}")
-        return sorted({(each.record.tenant, each.created_ms) for each in page.records})
+        return sorted(owners)
 
     def _tenant(self, owner: Owner) -> Tenant | None:
         tenant = self._directory.tenants.get(owner[0])

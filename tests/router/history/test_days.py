@@ -176,6 +176,18 @@ async def test_deleted_tenant_keeps_its_days_with_or_without_a_last_reading(worl
     assert [(each.tenant, each.deleted) for each in await world.days(tenant="t2")] == [("t2", True)]
 
 
+async def test_reused_id_lists_the_days_of_each_tenant_that_had_it(world: World) -> None:
+    for number in (2, 3):
+        world.grants[number - 1] = number - 1
+        world.store.time_ms += MINUTE
+        await world.courier.read_last(earlier := world.directory.tenants.pop(number - 1))
+        later = replace(earlier, number=number, created_ms=world.store.time_ms)
+        world.directory.apply_record(MetaRecord(number, "cluster", (), (), NO_TABLE, (TENANTS[0], later)))
+    world.grants[3] = 3
+    days = await world.days(tenant="t1", limit=1)
+    assert [(each.grants, each.deleted) for each in days] == [(1, True), (2, True), (3, False)]
+
+
 @pytest.mark.parametrize("seed", range(5))
 async def test_days_add_up_with_two_couriers_outages_and_clock_steps(world: World, seed: int) -> None:
     chance = random.Random(seed)

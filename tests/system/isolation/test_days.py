@@ -117,6 +117,11 @@ def test_deleted_tenant_is_visible_only_to_the_operator(cluster: LocalCluster) -
     assert grants_of(ask(cluster, "usage.days", key)["days"]) == {("again", False): 1}
     everyone = grants_of(rows_of(download(cluster, cluster.operator_key).text))
     assert (everyone["again", True], everyone["again", False]) == (3, 1)
+    both = {("again", True): 3, ("again", False): 1}
+    assert grants_of(ask(cluster, "usage.days", tenant="again")["days"]) == both
+    assert grants_of(rows_of(download(cluster, cluster.operator_key, tenant="again").text)) == both
+    own = ask(cluster, "usage.days", key, tenant="again", cursor="1.0.0")["days"]
+    assert grants_of(own) == {("again", False): 1}
 
 
 async def test_only_the_operator_sees_the_events(cluster: LocalCluster) -> None:

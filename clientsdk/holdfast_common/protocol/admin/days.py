@@ -18,7 +18,8 @@ from .history import Since, Until
 class ListUsageDays(Struct, frozen=True, tag="usage.days", forbid_unknown_fields=True):
     """List usage by UTC day, by default for the last 31 days. Returns :class:`UsageDayList`.
 
-    For the operator, an empty ``tenant`` means all tenants, including deleted ones.
+    For the operator, an empty ``tenant`` means all tenants, including deleted ones. An id also selects
+    the deleted tenants that had it.
     """
 
     tenant: str = ""

@@ -64,9 +64,13 @@ function dayTable(days) {
     h("span", { class: flags.some((flag) => flag !== "open") ? "warn" : null }, flags.join(", ")),
     flags.includes("gap") && h("small", {}, ` ${absolute(from_ms)} to ${absolute(to_ms)}`),
   ];
-  const rows = days.toReversed().map((one) => ({ cells: [one.day, ...figures(one), notes(one)] }));
-  const total = Object.fromEntries(["lock_ms", ...COUNTERS].map((name) => [name, sum(days, name)]));
-  if (rows.length > 1) rows.push({ cells: ["Total", ...figures(total), ""].map((text) => h("strong", {}, text)) });
+  const rows = days.toReversed().map((one) => ({ cells: [[one.day, one.deleted && h("small", { class: "below" }, " deleted tenant with this id")], ...figures(one), notes(one)] }));
+  const total = (of) => figures(Object.fromEntries(["lock_ms", ...COUNTERS].map((name) => [name, sum(of, name)])));
+  // Each tenant that has had this id gets its own bill.
+  for (const [, own] of [...Map.groupBy(days, (one) => `${one.number} ${one.created_ms}`)].toReversed()) {
+    const title = own[0].deleted ? `Total of the tenant created ${absolute(own[0].created_ms)}` : "Total";
+    if (days.length > 1) rows.push({ cells: [title, ...total(own), ""].map((text) => h("strong", {}, text)) });
+  }
   const columns = [["Day", "short"], ...["Lock-hours", "Grants", "Writes", "Reads"].map((title) => [title, "figure"]), ["Flags"]];
   return table("Usage by day", columns, rows, "Nothing was used on these days.");
 }
