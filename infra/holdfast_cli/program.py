@@ -27,6 +27,7 @@ from .commands.pools import pool
 from .commands.restore import restore
 from .commands.stats import stats
 from .commands.status import status
+from .commands.traces import traces
 from .commands.up import up
 from .commands.upgrade import upgrade
 from .commands.usage import usage
@@ -72,6 +73,7 @@ program.command(rich_help_panel=LOCKS)(inspect.check)
 program.command(name="break", rich_help_panel=LOCKS)(inspect.break_)
 program.command(rich_help_panel=LOCKS)(contention.top)
 program.command(rich_help_panel=LOCKS)(deadlocks)
+program.command(rich_help_panel=LOCKS)(traces)
 inspect.locks.command()(contention.history)
 inspect.locks.command()(records.lost)
 inspect.locks.command()(records.timeouts)

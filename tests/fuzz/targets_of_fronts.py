@@ -89,6 +89,7 @@ TRANSLATIONS: Final[dict[type[Message], Callable[[Any], Any]]] = {
     apb.ListAuditRecordsRequest: admin_translation.list_audit,
     apb.ListUsageDaysRequest: admin_translation.list_usage_days,
     apb.ListClusterEventsRequest: admin_translation.list_events,
+    apb.ListTracesRequest: admin_translation.list_traces,
 }
 
 

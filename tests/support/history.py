@@ -50,7 +50,7 @@ def await_grants(cluster: LocalCluster, count: int, key: str = "") -> Any:
 
 
 def records_of(cluster: LocalCluster, kind: str, key: str = "", **fields: Any) -> httpx.Response:
-    """Send ``lock.lost`` or ``lock.timeouts``, by default with the API key of the cluster's first tenant."""
+    """Send a request for losses, timeouts or traces, by default with the API key of the cluster's first tenant."""
     headers = {"Authorization": f"Bearer {key or cluster.api_key}"}
     return httpx.post(f"{cluster.http_url}/v1/admin", json={"type": kind, **fields}, headers=headers, timeout=30)
 

@@ -812,7 +812,7 @@ class ListTimeoutsResponse(_message.Message):
     def __init__(self, records: _Optional[_Iterable[_Union[LockRecord, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., dropped: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[HistoryGap, _Mapping]]] = ...) -> None: ...
 
 class LockRecord(_message.Message):
-    __slots__ = ("tenant", "name", "at_ms", "reason", "detail", "took_ms", "holder", "token", "holder_client", "holder_key", "waiter", "waiter_client", "waiter_key", "trace_id")
+    __slots__ = ("tenant", "name", "at_ms", "reason", "detail", "took_ms", "holder", "token", "holder_client", "holder_key", "waiter", "waiter_client", "waiter_key", "trace_id", "outage")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     AT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -827,6 +827,7 @@ class LockRecord(_message.Message):
     WAITER_CLIENT_FIELD_NUMBER: _ClassVar[int]
     WAITER_KEY_FIELD_NUMBER: _ClassVar[int]
     TRACE_ID_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     name: str
     at_ms: int
@@ -841,7 +842,110 @@ class LockRecord(_message.Message):
     waiter_client: int
     waiter_key: str
     trace_id: str
-    def __init__(self, tenant: _Optional[str] = ..., name: _Optional[str] = ..., at_ms: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., took_ms: _Optional[int] = ..., holder: _Optional[str] = ..., token: _Optional[int] = ..., holder_client: _Optional[int] = ..., holder_key: _Optional[str] = ..., waiter: _Optional[str] = ..., waiter_client: _Optional[int] = ..., waiter_key: _Optional[str] = ..., trace_id: _Optional[str] = ...) -> None: ...
+    outage: Outage
+    def __init__(self, tenant: _Optional[str] = ..., name: _Optional[str] = ..., at_ms: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., took_ms: _Optional[int] = ..., holder: _Optional[str] = ..., token: _Optional[int] = ..., holder_client: _Optional[int] = ..., holder_key: _Optional[str] = ..., waiter: _Optional[str] = ..., waiter_client: _Optional[int] = ..., waiter_key: _Optional[str] = ..., trace_id: _Optional[str] = ..., outage: _Optional[_Union[Outage, _Mapping]] = ...) -> None: ...
+
+class Outage(_message.Message):
+    __slots__ = ("cause", "from_ms", "to_ms")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    cause: str
+    from_ms: int
+    to_ms: int
+    def __init__(self, cause: _Optional[str] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ...) -> None: ...
+
+class ListTracesRequest(_message.Message):
+    __slots__ = ("tenant", "since_ms", "until_ms", "prefix", "name", "id", "only", "min_ms", "order", "limit")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ONLY_FIELD_NUMBER: _ClassVar[int]
+    MIN_MS_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    since_ms: int
+    until_ms: int
+    prefix: str
+    name: str
+    id: str
+    only: str
+    min_ms: float
+    order: str
+    limit: int
+    def __init__(self, tenant: _Optional[str] = ..., since_ms: _Optional[int] = ..., until_ms: _Optional[int] = ..., prefix: _Optional[str] = ..., name: _Optional[str] = ..., id: _Optional[str] = ..., only: _Optional[str] = ..., min_ms: _Optional[float] = ..., order: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class ListTracesResponse(_message.Message):
+    __slots__ = ("traces", "more", "note")
+    TRACES_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    NOTE_FIELD_NUMBER: _ClassVar[int]
+    traces: _containers.RepeatedCompositeFieldContainer[TraceDetail]
+    more: bool
+    note: str
+    def __init__(self, traces: _Optional[_Iterable[_Union[TraceDetail, _Mapping]]] = ..., more: _Optional[bool] = ..., note: _Optional[str] = ...) -> None: ...
+
+class TraceDetail(_message.Message):
+    __slots__ = ("tenant", "trace_id", "span_id", "request_id", "tracestate", "name", "front", "lock", "outcome", "contended", "failed", "at_ms", "took_ms", "spans", "router", "holder")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    TRACE_ID_FIELD_NUMBER: _ClassVar[int]
+    SPAN_ID_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    TRACESTATE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    FRONT_FIELD_NUMBER: _ClassVar[int]
+    LOCK_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    CONTENDED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    AT_MS_FIELD_NUMBER: _ClassVar[int]
+    TOOK_MS_FIELD_NUMBER: _ClassVar[int]
+    SPANS_FIELD_NUMBER: _ClassVar[int]
+    ROUTER_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    trace_id: str
+    span_id: str
+    request_id: str
+    tracestate: str
+    name: str
+    front: str
+    lock: str
+    outcome: str
+    contended: bool
+    failed: bool
+    at_ms: int
+    took_ms: float
+    spans: _containers.RepeatedCompositeFieldContainer[SpanDetail]
+    router: str
+    holder: str
+    def __init__(self, tenant: _Optional[str] = ..., trace_id: _Optional[str] = ..., span_id: _Optional[str] = ..., request_id: _Optional[str] = ..., tracestate: _Optional[str] = ..., name: _Optional[str] = ..., front: _Optional[str] = ..., lock: _Optional[str] = ..., outcome: _Optional[str] = ..., contended: _Optional[bool] = ..., failed: _Optional[bool] = ..., at_ms: _Optional[int] = ..., took_ms: _Optional[float] = ..., spans: _Optional[_Iterable[_Union[SpanDetail, _Mapping]]] = ..., router: _Optional[str] = ..., holder: _Optional[str] = ...) -> None: ...
+
+class SpanDetail(_message.Message):
+    __slots__ = ("id", "parent", "name", "service", "instance", "start_ms", "took_ms", "attributes", "error")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PARENT_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    START_MS_FIELD_NUMBER: _ClassVar[int]
+    TOOK_MS_FIELD_NUMBER: _ClassVar[int]
+    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    parent: int
+    name: str
+    service: str
+    instance: str
+    start_ms: float
+    took_ms: float
+    attributes: _struct_pb2.Struct
+    error: str
+    def __init__(self, id: _Optional[str] = ..., parent: _Optional[int] = ..., name: _Optional[str] = ..., service: _Optional[str] = ..., instance: _Optional[str] = ..., start_ms: _Optional[float] = ..., took_ms: _Optional[float] = ..., attributes: _Optional[_Union[_struct_pb2.Struct, _Mapping]] = ..., error: _Optional[str] = ...) -> None: ...
 
 class ListStatsRequest(_message.Message):
     __slots__ = ("tenant", "since_ms", "until_ms", "prefix")

@@ -147,6 +147,11 @@ class AdminServiceStub(object):
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsResponse.FromString,
                 )
+        self.ListTraces = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListTraces',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListTracesRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListTracesResponse.FromString,
+                )
         self.ListDeadlocks = channel.unary_unary(
                 '/holdfast.v1.AdminService/ListDeadlocks',
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListDeadlocksRequest.SerializeToString,
@@ -393,6 +398,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListTraces(self, request, context):
+        """Searches the traces of slow, failed and sampled requests. Fails like ListStats if the cluster keeps no history.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListDeadlocks(self, request, context):
         """Lists the current deadlocks and those of the last hour.
         """
@@ -592,6 +604,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListTimeouts,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsResponse.SerializeToString,
+            ),
+            'ListTraces': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTraces,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListTracesRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListTracesResponse.SerializeToString,
             ),
             'ListDeadlocks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDeadlocks,
@@ -1090,6 +1107,23 @@ class AdminService(object):
         return grpc.experimental.unary_unary(request, target, '/holdfast.v1.AdminService/ListTimeouts',
             holdfast_dot_v1_dot_admin__pb2.ListTimeoutsRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.ListTimeoutsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ListTraces(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/holdfast.v1.AdminService/ListTraces',
+            holdfast_dot_v1_dot_admin__pb2.ListTracesRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListTracesResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -102,6 +102,10 @@ def history(
     )  # fmt: skip
     if not result.past:
         print("\nNo past holders are recorded.")
+        print(
+            f"This looks back over at most the tenant's last {HISTORY_MAX} holds of each kind in the lock's group, "
+            "whatever their names.\n'holdfast traces' and 'holdfast locks lost' reach back two weeks."
+        )
     return Exit.OK
 
 

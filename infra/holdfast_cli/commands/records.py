@@ -11,7 +11,7 @@ from holdfast.admin import Admin
 from holdfast_cli.durations import Since, Until, parse_range_ms
 from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_duration, format_time, note, print_json, print_rows
-from holdfast_common.protocol.admin.records import RECORDS_PER_PAGE_MAX, LockRecord, LockRecords
+from holdfast_common.protocol.admin.records import RECORDS_PER_PAGE_MAX, LockRecord, LockRecords, Outage
 
 from .admin import Tenant, ask
 from .inspect import Prefix
@@ -25,6 +25,7 @@ _CELLS: Final[dict[str, Callable[[LockRecord], object]]] = {
     "time": lambda record: format_time(record.at_ms),
     "held": lambda record: format_duration(record.took_ms),
     "waited": lambda record: format_duration(record.took_ms),
+    "detail": lambda record: _describe_outage(record.outage) if record.outage else record.detail,
 }
 
 
@@ -38,7 +39,10 @@ def lost(
     cursor: Cursor = "",
     as_json: Json = False,
 ) -> int:
-    """List the holds that their holders lost, newest first and by default for the last 24 hours."""
+    """List the holds that their holders lost, newest first and by default for the last 24 hours.
+
+    If the service was down while a lease expired, the detail says so.
+    """
     page = _fetch(Admin.losses, tenant, since, until, prefix=prefix, name=name, limit=limit, cursor=cursor)
     return _print(page, ("time", "name", "reason", "held", "token", "holder", "detail"), "lost locks", as_json=as_json)
 
@@ -86,6 +90,12 @@ def _print(page: LockRecords, columns: tuple[str, ...], subject: str, *, as_json
     if page.cursor:
         note(f"there are older records: add --cursor {page.cursor}")
     return Exit.OK
+
+
+def _describe_outage(outage: Outage) -> str:
+    subject = "the lock's group" if outage.cause == "group" else "the service"
+    end = f" to {format_time(outage.to_ms)}" if outage.to_ms else ""
+    return f"outage: {subject} was down from {format_time(outage.from_ms)}{end}"
 
 
 def _cell(record: LockRecord, column: str) -> object:

@@ -33,7 +33,6 @@ from holdfast_common.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyR
 
 from ..admin.recipes import RecipeReader
 from ..history.incidents import IncidentReader
-from ..history.recorders import Recorders
 from ..history.scope import Scope, owner_of, scope_of
 from ..http.request import Request, read_body, read_query
 from ..http.responses import HEADERS, HttpResponse, json_of
@@ -44,7 +43,6 @@ from ..operations.requests import BaseRequest, Prefix
 from ..peers import Peers
 from ..sdk.connection import ClientConnection
 from ..status import Amounts, ClusterStatus, GroupStats
-from ..traces.tracer import Tracer
 from .activity import Activity, Chart, RangeName
 from .connections import ClusterConnections, ConnectionQuery
 from .health import Health
@@ -161,11 +159,10 @@ class Console:
         status: ClusterStatus,
         *,
         activity: Activity,
-        tracer: Tracer,
+        traces: ClusterTraces,
         peers: Peers,
         callers: Callable[[], Iterable[ClientConnection]],
         recipes: RecipeReader,
-        recorders: Recorders,
         incidents: IncidentReader,
     ) -> None:
         self._recipes = recipes
@@ -176,7 +173,7 @@ class Console:
         self._health = Health()
         self._activity = activity
         self._routers = Routers(peers, lambda: directory.routers, monotonic)
-        self._all_traces = ClusterTraces(directory, recorders, tracer)
+        self._all_traces = traces
         self._incidents = incidents
         self._all_connections = ClusterConnections(
             self._routers, callers, operations.recent_callers, lambda: directory.tenants

@@ -1,16 +1,27 @@
-"""Searches the history's traces for the console. It hides data that the API key may not see, and makes times relative
-to the start of the request."""
+"""Searches the history's traces for the console and for ``trace.list``. It hides data that the API key may not see,
+and makes times relative to the start of the request."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from holdfast_common.protocol.admin.history import resolve_range
 from holdfast_common.protocol.admin.requests import NonNegativeInt
+from holdfast_common.protocol.admin.traces import (
+    ID_CHARS_MAX,
+    TRACES_SHOWN_MAX,
+    ListTraces,
+    SpanDetail,
+    TraceDetail,
+    TraceFilter,
+    TraceOrder,
+    Traces,
+)
 from holdfast_common.protocol.errors import Conflict
 from holdfast_common.protocol.history import FindRecords, Position, RecordKind, RecordPage
 from holdfast_common.protocol.limits import HISTORY_TRACES_MAX, NAME_BYTES_MAX, SLOW_MS, TOKEN_MAX
@@ -22,11 +33,12 @@ from holdfast_common.protocol.records import (
     StoredTrace,
     decode_stored_trace,
 )
-from holdfast_common.protocol.tenants import OPERATOR
+from holdfast_common.protocol.tenants import OPERATOR, Principal
 from holdfast_common.servers.telemetry.tracing import Attributes
 
+from ..history.incidents import DEFAULT_RANGE_MS
 from ..history.recorders import Recorders
-from ..history.scope import Scope, tenant_id_of
+from ..history.scope import Scope, scope_of, tenant_id_of
 from ..meta.directory import Directory
 from ..operations.requests import BaseRequest, Prefix
 from ..traces.outliers import BATCH_SPAN
@@ -34,8 +46,6 @@ from ..traces.tracer import Tracer
 from ..turns import Lane, loop_turns
 from .routers import SHOWN_IDENTITY_CHARS, Coverage
 
-TRACES_SHOWN_MAX: Final = 50
-ID_CHARS_MAX: Final = 256
 PAGE_RECORDS: Final = 250
 PAGES_MAX: Final = 8
 """The pages of each kind of traces that a search examines."""
@@ -57,54 +67,18 @@ class TraceQuery(BaseRequest, frozen=True, kw_only=True):
     lock: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     prefix: Prefix = ""
     """The exact name, and a prefix of the name, of any lock in the request."""
-    only: Literal["", "waited", "failed"] = ""
+    only: TraceFilter = ""
     min_ms: Annotated[float, Meta(ge=0)] = 0
     max_ms: Annotated[float, Meta(ge=0)] | None = None
     """The bounds of the duration, both inclusive."""
     since_ms: NonNegativeInt = 0
     until_ms: NonNegativeInt | None = None
     """The Unix times at or after which, and before which, the request started."""
-    order: Literal["newest", "oldest", "longest", "shortest"] = "newest"
-
-
-class SpanView(Struct, frozen=True):
-    id: str
-    parent: int | None
-    """The index of the parent in the list of spans. A parent always comes before its children."""
-    name: str
-    service: str
-    instance: str
-    start_ms: float
-    took_ms: float
-    open: bool
-    """Always false, because a trace is stored only once it has ended."""
-    attributes: Attributes
-    error: str
-
-
-class TraceView(Struct, frozen=True):
-    tenant: str
-    trace_id: str
-    span_id: str
-    request_id: str
-    tracestate: str
-    name: str
-    front: str
-    lock: str
-    outcome: str
-    contended: bool
-    failed: bool
-    at_ms: int
-    took_ms: float
-    spans: list[SpanView]
-    router: str = ""
-    """The router that has traced the request, or empty if only the leader has."""
-    holder: str = ""
-    """The holder for which the request waited."""
+    order: TraceOrder = "newest"
 
 
 class TraceList(Struct, frozen=True):
-    traces: list[TraceView]
+    traces: list[TraceDetail]
     more: bool
     ratio: float
     coverage: Coverage
@@ -129,14 +103,29 @@ class ClusterTraces:
         self._turns = loop_turns()
 
     async def search(self, query: TraceQuery, scope: Scope, coverage: Coverage) -> TraceList:
-        """Return the first matches. The prefix of ``scope`` must be that of the API key."""
+        """Return the first matches for the console."""
         try:
-            found, is_complete = await self._find(query, scope)
+            found = await self._search(query, scope)
         except Conflict as error:
             return TraceList([], False, self._tracer.ratio, coverage, f"No traces are stored, because {error}.")
+        return TraceList(found.traces, found.more, self._tracer.ratio, coverage, found.note)
+
+    async def list_traces(self, principal: Principal, request: ListTraces) -> Traces:
+        scope = scope_of(self._directory, principal, request.tenant, allow_all=True)
+        now_ms, length_ms = self._directory.cluster_clock.now_ms(), TOKEN_MAX if request.id else DEFAULT_RANGE_MS
+        since_ms, until_ms = resolve_range(request.since_ms, request.until_ms, now_ms, length_ms)
+        query = TraceQuery(
+            id=request.id, lock=request.name, prefix=request.prefix, only=request.only, min_ms=request.min_ms,
+            since_ms=since_ms, until_ms=until_ms, order=request.order,
+        )  # fmt: skip
+        found = await self._search(query, scope)
+        return Traces(found.traces[: request.limit], found.more or len(found.traces) > request.limit, found.note)
+
+    async def _search(self, query: TraceQuery, scope: Scope) -> Traces:
+        """Return the first matches. The prefix of ``scope`` must be that of the API key."""
+        found, is_complete = await self._find(query, scope)
         views, more = select(found, query, scope.prefix, operator=scope.caller == OPERATOR)
-        note = self._describe() + ("" if is_complete else _INCOMPLETE)
-        return TraceList(views, more or not is_complete, self._tracer.ratio, coverage, note)
+        return Traces(views, more or not is_complete, self._describe() + ("" if is_complete else _INCOMPLETE))
 
     def _describe(self) -> str:
         if self._tracer.archive is None:
@@ -208,7 +197,7 @@ def _find_records(scope: Scope, query: TraceQuery, kinds: list[RecordKind], key:
 
 def select(
     traces: Iterable[FoundTrace], query: TraceQuery, prefix: str, *, operator: bool = False
-) -> tuple[list[TraceView], bool]:
+) -> tuple[list[TraceDetail], bool]:
     """Return the first matching traces that the caller may see, given its API key's lock name prefix. Also return
     whether more traces match."""
     joined = _join([trace for trace in traces if _matches(trace, query, prefix)])
@@ -271,7 +260,7 @@ def _matches(trace: FoundTrace, query: TraceQuery, prefix: str) -> bool:
     return any(name.startswith(query.prefix) and query.lock in ("", name) for name in names)
 
 
-def _values_of(spans: Iterable[StoredSpan | SpanView], attribute: str) -> list[str]:
+def _values_of(spans: Iterable[StoredSpan | SpanDetail], attribute: str) -> list[str]:
     return [str(span.attributes[attribute]) for span in spans if attribute in span.attributes]
 
 
@@ -291,13 +280,13 @@ def _visible_attributes(span: StoredSpan, tenant: str, prefix: str, operator: bo
     }
 
 
-def _span_views(trace: FoundTrace, prefix: str, operator: bool) -> list[SpanView]:
+def _span_views(trace: FoundTrace, prefix: str, operator: bool) -> list[SpanDetail]:
     start_ns = min(span.start_ns for span in trace.stored.spans)
     # Callers choose their own span ids, so accept only an earlier span as a parent. This prevents cycles.
     positions: dict[int, int] = {}
-    views: list[SpanView] = []
+    views: list[SpanDetail] = []
     for position, span in enumerate(trace.stored.spans):
-        view = SpanView(
+        view = SpanDetail(
             id=f"{span.span_id:016x}",
             parent=positions.get(span.parent_id),
             name=span.name,
@@ -315,11 +304,11 @@ def _span_views(trace: FoundTrace, prefix: str, operator: bool) -> list[SpanView
     return views
 
 
-def _view(trace: FoundTrace, prefix: str, operator: bool) -> TraceView:
+def _view(trace: FoundTrace, prefix: str, operator: bool) -> TraceDetail:
     """Convert a trace for display, without what the caller may not see. ``front`` is the client's interface."""
     stored, spans = trace.stored, _span_views(trace, prefix, operator)
     start_ms, took_ms = _start_and_duration(stored)
-    return TraceView(
+    return TraceDetail(
         tenant=trace.tenant,
         trace_id=trace.trace_id,
         span_id=f"{stored.root.span_id:016x}",

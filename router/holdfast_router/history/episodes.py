@@ -21,6 +21,22 @@ QUIET_MS: Final = 600_000
 """After ``SEPARATE_MAX`` events of a subject, one event counts the rest, until the subject is quiet for this time."""
 NAMED_MAX: Final = 6
 """The number of groups, routers or findings that one text names."""
+DOWNTIMES_MAX: Final = 64
+"""The number of its latest downtimes that one event keeps."""
+_LEADERLESS: Final = "leaderless groups"
+
+
+class Downtime(Struct, array_like=True, frozen=True, gc=False):
+    """A period in which holders could not renew their leases. ``to_ms`` is None while it lasts."""
+
+    from_ms: Count
+    to_ms: Count | None
+    begun_ms: Count
+    """The time by which it had begun for certain. Observations are a round apart."""
+    groups: tuple[Count, ...]
+    """The groups that had no leader, so that their clocks stood still."""
+    is_total: bool = False
+    """Whether no router served, which affected all other groups too."""
 
 
 class Event(Struct, array_like=True, frozen=True, gc=False):
@@ -32,6 +48,8 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
     text: str
     to_ms: Count | None = None
     count: Count = 1
+    downtimes: tuple[Downtime, ...] = ()
+    """The outages that the event stands for. Routers of 0.7.0 omit them."""
 
 
 class Episode(Struct, array_like=True, frozen=True):
@@ -69,7 +87,7 @@ decode_state = decoder(State)
 
 
 def advance(
-    state: State | None, seen: Observation, findings: Sequence[Finding], silence_ms: int
+    state: State | None, seen: Observation, findings: Sequence[Finding], round_ms: int, silence_ms: int
 ) -> tuple[State, list[Event]]:
     """Return the state after an observation, and the versions of events to store.
 
@@ -77,18 +95,22 @@ def advance(
     """
     before = state.observation if state else None
     episodes = _Episodes(dict(state.episodes) if state else {})
+    downtimes = (_total_downtime(before, seen, round_ms),) if before and seen.at_ms - before.at_ms > round_ms else ()
     if before is None:
         episodes.occur(_change(seen.at_ms, "start", "the list of events begins"))
     elif seen.at_ms - before.at_ms > silence_ms:
         text = "events are unknown, because no router ran, or none reached the meta group's nodes"
-        episodes.occur(Event(before.at_ms, "unobserved", "unobserved", text, seen.at_ms))
+        episodes.occur(Event(before.at_ms, "unobserved", "unobserved", text, seen.at_ms, downtimes=downtimes))
+        downtimes = ()
     if seen.restored_ms != (before.restored_ms if before else 0):
         episodes.set_faults({}, before.at_ms if before else 0)
         episodes.occur(_change(seen.restored_ms, "restore", "the cluster was restored from a backup"))
     elif before is not None:
         seen = replace(seen, leaders=before.leaders | seen.leaders, level=max(before.level, seen.level))
         for event in _changes(before, seen):
-            episodes.occur(event)
+            # An outage that is too short to count as unobserved shows as a restart of all routers.
+            is_outage = event.kind == "routers" and before.routers.keys().isdisjoint(seen.routers)
+            episodes.occur(replace(event, downtimes=downtimes) if is_outage else event)
     episodes.set_faults({each.subject: each for each in _faults(findings, seen.at_ms)}, seen.at_ms)
     episodes.drop_quiet(seen.at_ms)
     return State(seen, episodes.by_subject), episodes.versions
@@ -103,17 +125,22 @@ class _Episodes:
         last = self.by_subject.get(event.subject)
         occurrences = last.occurrences + 1 if last else 1
         if last is not None and occurrences > SEPARATE_MAX + 1:
-            event = replace(event, from_ms=last.event.from_ms, count=last.event.count + 1)
+            downtimes = (*last.event.downtimes, *event.downtimes)[-DOWNTIMES_MAX:]
+            event = replace(event, from_ms=last.event.from_ms, count=last.event.count + 1, downtimes=downtimes)
         self._update(Episode(event, occurrences))
 
     def set_faults(self, faults: dict[str, Event], at_ms: int) -> None:
         """End the open events that are not among ``faults``, and begin those that are new."""
         lasting = {subject: each for subject, each in self.by_subject.items() if each.event.to_ms is None}
         for subject, episode in lasting.items():
-            if subject not in faults:
-                self._update(replace(episode, event=replace(episode.event, to_ms=max(at_ms, episode.event.from_ms))))
-            elif len(text := faults[subject].text) > len(episode.event.text):  # The fault has spread.
-                self.by_subject[subject] = replace(episode, event=replace(episode.event, text=text))
+            fault = faults.get(subject)
+            downtimes = _continue_downtimes(episode.event.downtimes, fault.downtimes if fault else (), at_ms)
+            event = replace(episode.event, downtimes=downtimes)
+            if fault is None:
+                self._update(replace(episode, event=replace(event, to_ms=max(at_ms, event.from_ms))))
+            else:
+                text = max(event.text, fault.text, key=len)  # The fault may have spread.
+                self.by_subject[subject] = replace(episode, event=replace(event, text=text))
         for subject, fault in faults.items():
             if subject not in lasting:
                 self.occur(fault)
@@ -141,8 +168,34 @@ def _faults(findings: Sequence[Finding], at_ms: int) -> Iterator[Event]:
         else:
             subject = "meta" if each.group == META_GROUP else "groups"
         texts.setdefault((each.kind, subject), []).append(each.text)
+    leaderless = tuple(each.group for each in findings if each.kind == "leaderless" and each.group)
     for (kind, subject), each_text in texts.items():
-        yield Event(at_ms, f"{kind} {subject}", kind, _listing(each_text, "; "))
+        event = Event(at_ms, f"{kind} {subject}", kind, _listing(each_text, "; "))
+        is_outage = event.subject == _LEADERLESS
+        yield replace(event, downtimes=(Downtime(at_ms, None, at_ms, leaderless),)) if is_outage else event
+
+
+def _continue_downtimes(earlier: Sequence[Downtime], current: Sequence[Downtime], at_ms: int) -> tuple[Downtime, ...]:
+    """End the downtimes of the groups that are not in ``current``, and add those of the groups that are new in it."""
+    down = {group for each in current for group in each.groups}
+    ended = [each for each in earlier if each.to_ms is not None]
+    lasting: list[Downtime] = []
+    for each in (*earlier, *current):
+        if each.to_ms is None:
+            if returned := tuple(group for group in each.groups if group not in down):
+                ended.append(replace(each, to_ms=at_ms, groups=returned))
+            known = {group for other in lasting for group in other.groups}
+            if groups := tuple(group for group in each.groups if group in down and group not in known):
+                lasting.append(replace(each, groups=groups))
+    return (*ended[-DOWNTIMES_MAX:], *lasting)
+
+
+def _total_downtime(before: Observation, seen: Observation, round_ms: int) -> Downtime:
+    """Return the time between two observations as an outage of all routers, and of the leaders that have stopped."""
+    stopped = [group for group, node in before.leaders.items() if seen.pids.get(node) != before.pids.get(node, 0)]
+    # The courier observes a little after the end of a round.
+    begun_ms = min(before.at_ms + round_ms * 5 // 4, (before.at_ms + seen.at_ms) // 2)
+    return Downtime(before.at_ms, seen.at_ms, begun_ms, tuple(stopped), is_total=True)
 
 
 def _changes(before: Observation, seen: Observation) -> Iterator[Event]:

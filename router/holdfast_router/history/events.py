@@ -26,17 +26,19 @@ from holdfast_common.servers.health import Finding, find_cpu_shortage, find_prob
 
 from ..meta.directory import Directory
 from ..peers import Peers
-from .episodes import Event, Observation, State, advance, decode_event, decode_state
+from .episodes import Downtime, Event, Observation, State, advance, decode_event, decode_state
 from .readings import DAY_MS, HOUR_MS
 from .recorders import COURIER, Recorders
 
 DEFAULT_RANGE_MS: Final = 7 * DAY_MS
 UNSTORED_MAX: Final = 1000
-"""The number of versions that wait while no recorder works. Each has less than 1 KiB."""
+"""The number of versions that wait while no recorder works. Most have less than 1 KiB."""
 SILENT_ROUNDS: Final = 2
 SILENT_MS: Final = 8000
 """The rounds and the further time without an observation that count as an outage."""
 LONG_MS: Final = HOUR_MS
+DOWNTIME_PAGES_MAX: Final = 8
+"""The pages of events that are searched for the outages of one page of losses."""
 _LONG: Final = "long event"
 """The key of the events that have lasted ``LONG_MS``. A query finds them although they began before its range."""
 _CURSOR: Final = re.compile(r"([0-9]{1,15})\.(.+)")
@@ -60,7 +62,8 @@ class EventLog:
             return
         if self._state is not None and 0 <= self._state.observation.at_ms - seen.at_ms <= round_ms:
             return  # Another courier has recorded this round.
-        self._state, versions = advance(self._state, seen, findings, SILENT_ROUNDS * round_ms + SILENT_MS)
+        silence_ms = SILENT_ROUNDS * round_ms + SILENT_MS
+        self._state, versions = advance(self._state, seen, findings, round_ms, silence_ms)
         self._unstored += versions
         version = max(seen.at_ms, self._version + 1)
         state = Record(RecordKind.CLUSTER_STATE, OPERATOR, version, encode(self._state))
@@ -94,7 +97,7 @@ class EventLog:
         now_ms = self._directory.cluster_clock.now_ms()
         since_ms, until_ms = resolve_range(request.since_ms, request.until_ms, now_ms, DEFAULT_RANGE_MS)
         end = min(_parse_cursor(request.cursor), (until_ms, "")) if request.cursor else (until_ms, "")
-        versions, complete_ms = await self._versions(since_ms, min(end[0] + 1, TOKEN_MAX))
+        versions, complete_ms = await self._versions(OPERATOR, since_ms, min(end[0] + 1, TOKEN_MAX))
         _, state = await self._stored_state(OPERATOR)
         events = [
             each
@@ -105,10 +108,26 @@ class EventLog:
         cursor = f"{page[-1].from_ms}.{page[-1].subject}" if page and (complete_ms or len(events) > len(page)) else ""
         return EventList([ClusterEvent(e.from_ms, e.to_ms, e.kind, e.text, e.count) for e in page], cursor)
 
-    async def _versions(self, since_ms: int, until_ms: int) -> tuple[list[Event], int]:
+    async def find_downtimes(
+        self, caller: int, since_ms: int, until_ms: int
+    ) -> tuple[list[Downtime], Observation | None]:
+        """Return the downtimes that may have caused the losses in a range, and the latest observation."""
+        _, state = await self._stored_state(caller)
+        versions: list[Event] = []
+        # A loss follows its downtime by at most the length of that, and a short downtime may be dated at its end.
+        since_ms, until_ms = since_ms - LONG_MS, until_ms + LONG_MS
+        for _ in range(DOWNTIME_PAGES_MAX):
+            page, until_ms = await self._versions(caller, since_ms, until_ms)
+            versions += (each for each in page if each.downtimes)
+            if not until_ms:
+                break
+        downtimes = [each for event in _latest_versions(versions, state) for each in _downtimes_of(event)]
+        return downtimes, state.observation if state else None
+
+    async def _versions(self, caller: int, since_ms: int, until_ms: int) -> tuple[list[Event], int]:
         """Return the latest versions that may overlap a range, and the start from which all are there, or else 0."""
         start_ms = max(since_ms - LONG_MS, 0)
-        query = FindRecords(OPERATOR, [RecordKind.EVENT], None, start_ms, until_ms, LIST_PAGE_MAX)
+        query = FindRecords(caller, [RecordKind.EVENT], None, start_ms, until_ms, LIST_PAGE_MAX)
         page = await self._recorders.query(query, RecordPage)
         found = page.records
         if not page.has_more:
@@ -171,6 +190,11 @@ def _latest_versions(versions: Iterable[Event], state: State | None) -> list[Eve
     ordered = [*sorted(ended, key=lambda each: (each.count, each.to_ms)), *current]
     events = {(each.from_ms, each.subject): each for each in ordered}
     return [events[key] for key in sorted(events, reverse=True)]
+
+
+def _downtimes_of(event: Event) -> list[Downtime]:
+    """Return an event's downtimes. None outlasts it, even if a courier of 0.7.0 has ended it."""
+    return [replace(each, to_ms=each.to_ms or event.to_ms) for each in event.downtimes]
 
 
 def _parse_cursor(cursor: str) -> tuple[int, str]:

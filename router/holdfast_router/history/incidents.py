@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import hmac
 import struct
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final
+
+from msgspec.structs import replace
 
 from holdfast_common.protocol.admin.history import HistoryGap, resolve_range
 from holdfast_common.protocol.admin.records import ListLockRecords, ListLosses, LockRecord, LockRecords
 from holdfast_common.protocol.errors import InvalidArgument
 from holdfast_common.protocol.history import DROPPED, FoundRecord, Position, RecordKind, RecordPage, Series
 from holdfast_common.protocol.names import check_name
-from holdfast_common.protocol.records import Party, decode_incident, key_of_name
+from holdfast_common.protocol.records import Incident, Party, decode_incident, key_of_name
+from holdfast_common.protocol.relay import RouterState
 from holdfast_common.protocol.tenants import Principal
 
 from ..meta.directory import Directory
+from ..peers import Peers
 from ..turns import Lane, loop_turns
+from .episodes import Observation
+from .events import EventLog
+from .outages import Outages, is_unrenewed
 from .recorders import Recorders
 from .scope import Scope, scope_of, tenant_id_of
 from .stats import gaps_of
@@ -26,7 +34,9 @@ _POSITION: Final = struct.Struct(">3Q")
 
 
 class IncidentReader:
-    def __init__(self, directory: Directory, recorders: Recorders, secret: str) -> None:
+    def __init__(self, directory: Directory, recorders: Recorders, events: EventLog, peers: Peers, secret: str) -> None:
+        self._events = events
+        self._peers = peers
         self._directory = directory
         self._recorders = recorders
         self._cursors = _Cursors(secret)
@@ -40,15 +50,42 @@ class IncidentReader:
         key, after = request.name and key_of_name(request.name), self._cursors.decode(request.cursor)
         query = scope.find_records([kind], since_ms, until_ms, request.limit, key=key, after=after)
         page = await self._recorders.query(query, RecordPage)
-        records = []
-        for found in page.records:
-            await self._turns.wait(scope.caller, 1, Lane.BULK)
-            if tenant := tenant_id_of(self._directory, found):
-                records.append(_record_of(tenant, found, principal.prefix))
+        records = await self._convert(scope.caller, page.records, principal.prefix)
         cursor = self._cursors.encode(page.records[-1].position) if page.has_more else ""
         if after is not None or scope.tenant is None:
             return LockRecords(records, cursor, None, [])
         return LockRecords(records, cursor, *await self._find_missing(scope, kind, since_ms, until_ms))
+
+    async def _convert(self, caller: int, page: Sequence[FoundRecord], key_prefix: str) -> list[LockRecord]:
+        """Return the records of the tenants that still exist, and add the outages that have caused losses."""
+        outages, seen = None, None
+        records = []
+        for found in page:
+            await self._turns.wait(caller, 1, Lane.BULK)
+            if not (tenant := tenant_id_of(self._directory, found)):
+                continue
+            incident = decode_incident(found.record.body)
+            record = _record_of(tenant, found, incident, key_prefix)
+            if is_unrenewed(incident):
+                if outages is None:
+                    downtimes, seen = await self._events.find_downtimes(caller, page[-1].record.at_ms, record.at_ms)
+                    outages = Outages(downtimes)
+                if seen is not None and self._awaits_observation(seen, record.at_ms):
+                    continue
+                group = incident.group or self._directory.locate(found.record.tenant, record.name)[0]
+                record = replace(record, outage=outages.find(incident, record.at_ms, group))
+            records.append(record)
+        return records
+
+    def _awaits_observation(self, seen: Observation, at_ms: int) -> bool:
+        """Return whether a loss may belong to an outage of all routers that the courier is about to record.
+
+        The courier delivers the losses a moment before it observes the cluster.
+        """
+        if at_ms <= seen.at_ms:
+            return False
+        routers = (self._peers.own_record, *self._peers.others())
+        return not any(each.identity in seen.routers and each.state is RouterState.UP for each in routers)
 
     async def _find_missing(
         self, scope: Scope, kind: RecordKind, since_ms: int, until_ms: int
@@ -67,8 +104,8 @@ def _prefix_of(request: ListLockRecords) -> str:
     return request.name or request.prefix
 
 
-def _record_of(tenant: str, found: FoundRecord, key_prefix: str) -> LockRecord:
-    record, incident = found.record, decode_incident(found.record.body)
+def _record_of(tenant: str, found: FoundRecord, incident: Incident, key_prefix: str) -> LockRecord:
+    record = found.record
     # A tree lock may have waited for a name that the API key cannot read.
     is_visible = (incident.holder_lock or record.name).startswith(key_prefix)
     holder, token = (incident.holder, incident.token) if is_visible else (Party(), 0)

@@ -15,7 +15,9 @@ import pytest
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.keys import Keys
 
+from holdfast.admin import LockRecord, LockRecords, Outage
 from holdfast.cluster import LocalCluster, Shape
+from holdfast_common.protocol.limits import HISTORY_MAX
 from tests.support.history import WITH_HISTORY
 
 from .browser import Browser, needs_browser
@@ -95,10 +97,12 @@ def test_console_answers_six_questions_after_a_rolling_restart(
 
         # Why was it slow?
         assert [row["Name"] for row in rows_of(browser, "overview?range=1h", "Contended locks in the range")] == [HOT]
+        browser.one(".hint", "omit the pauses after which the SDK retries")
         browser.press(HOT, within='[aria-label="Contended locks in the range"]')
         browser.one(".lines li", f"granted, waited for {OWNER}")
         (timeout,) = browser.rows("Timed-out waits")
         assert [timeout[title].partition(",")[0] for title in ("Waiter", "Waited for")] == ["impatient", OWNER]
+        browser.one(".hint", f"looks back over at most the tenant's last {HISTORY_MAX} holds")
         check_accessible(browser)
 
         # Which trace shows that?
@@ -136,6 +140,20 @@ def test_console_answers_six_questions_after_a_rolling_restart(
 
         browser.sign_in(cluster.operator_key)
         browser.one("[aria-label=Events] tbody tr")
+
+
+def test_loss_in_an_outage_says_so(served: Served, browser: Browser) -> None:
+    def loss(name: str, outage: Outage | None) -> LockRecord:
+        return LockRecord("shop", name, START_MS, "expired", "", 5000, "", 1, 0, "", "", 0, "", "", outage)
+
+    records = [loss(cause, Outage(cause, START_MS - 240_000, START_MS)) for cause in ("service", "group")]
+    browser.sign_in(served.shop)
+    with browser.answering("/console/losses", LockRecords([*records, loss("crashed", None)], "", 0, [])):
+        service, group, crashed = (row["Reason"] for row in rows_of(browser, "losses", "Lost locks"))
+        assert re.fullmatch("The service was down, .* Outage from .+ to .+", service)
+        assert (group.partition(",")[0], crashed) == ("The lock's group was down", "The lease was not renewed in time")
+        browser.open("overview")
+        browser.one(".findings li", "The service was down when 2 of them expired")
 
 
 def test_prefixed_key_sees_only_its_own_losses(served: Served, browser: Browser, visitor: Visitor) -> None:

@@ -163,6 +163,32 @@ def test_waits_are_exported_without_a_history(receiver: OtlpReceiver) -> None:
         assert (listed["traces"], "keeps no history" in listed["note"]) == ([], True)
 
 
+async def test_traces_and_their_holders_are_listed_by_every_interface(cluster: LocalCluster) -> None:
+    acquire(cluster, "listed/a", metadata="importer \x1b[2J")
+    for wait_ms in (1000, 150):
+        acquire(cluster, "listed/a", wait_ms=wait_ms)
+    search = {"prefix": "listed/", "only": "waited", "order": "longest"}
+    longest, _ = await_traces(cluster, 2, **search)
+    async with holdfast.admin.connect(cluster.url, cluster.api_key) as admin:
+        found = await admin.traces(prefix="listed/", only="waited", order="longest", limit=1)
+        assert ([each.trace_id for each in found.traces], found.more) == ([longest["trace_id"]], True)
+        assert (await admin.traces(name="listed/")).traces == (await admin.traces(until_ms=1)).traces == []
+    async with grpc.aio.insecure_channel(cluster.grpc_address) as channel:
+        page = await Api(channel, cluster.api_key).admin("ListTraces", pb.ListTracesRequest(**search))
+        assert page.traces[0].spans[-1].attributes["holdfast.lock.holder"] == longest["holder"]
+
+    def shown(*arguments: str) -> str:
+        return running.holdfast("traces", *arguments, environment=os.environ | cluster.environment).stdout
+
+    assert (
+        json.loads(shown("listed/", "--waited", "--longest", "--at-least", "900ms", "--json"))["traces"][0] == longest
+    )
+    spans = shown("--id", longest["trace_id"])
+    assert ("importer" in spans, "  lock queue" in spans, "\x1b" in spans) == (True, True, False)
+    for fields in ({"limit": 51}, {"only": "slow"}, {"id": "x" * 257}, {"since_ms": 2**52}):
+        assert records_of(cluster, "trace.list", **fields).status_code == 400
+
+
 async def test_acquire_that_a_stalled_leader_delays_is_traced(cluster: LocalCluster) -> None:
     async with holdfast.connect(cluster.url, cluster.api_key) as client:
         async with client.lock("stalled"):

@@ -67,6 +67,7 @@ def visible_names(cluster: LocalCluster, key: str, **fields: Any) -> list[set[st
     pages = [records_of(cluster, kind, key, **fields).json()["result"] for kind in ("lock.lost", "lock.timeouts")]
     pages += [console_get(cluster, route, key, **fields).json() for route in ("losses", "timeouts")]
     traces = console_get(cluster, "traces", key, only="waited", **fields).json()["traces"]
+    assert records_of(cluster, "trace.list", key, only="waited", **fields).json()["result"]["traces"] == traces
     return [*({each["name"] for each in page["records"]} for page in pages), {each["lock"] for each in traces}]
 
 
@@ -114,7 +115,8 @@ def test_records_and_traces_reveal_nothing_outside_the_tenant_or_the_prefix(clus
     assert visible_names(cluster, cluster.api_key) == [set()] * 5
     for route in ("losses", "timeouts", "traces"):
         assert console_get(cluster, route, tenant="records").status_code == 404
-    assert records_of(cluster, "lock.lost", tenant="records").status_code == 404
+    for kind in ("lock.lost", "trace.list"):
+        assert records_of(cluster, kind, tenant="records").status_code == 404
 
     limited = operate(cluster, "key.create", tenant="records", role="read", prefix="one/")["api_key"]
     assert visible_names(cluster, limited) == [{"one/a"}] * 5
@@ -124,6 +126,7 @@ def test_records_and_traces_reveal_nothing_outside_the_tenant_or_the_prefix(clus
     hidden = await_records(cluster, "lock.timeouts", 1, key, name="two/a")[0]["trace_id"]
     for other, query in [(limited, {"id": hidden}), (limited, {"prefix": "two/"}), (cluster.api_key, {"id": hidden})]:
         assert console_get(cluster, "traces", other, **query).json()["traces"] == []
+        assert records_of(cluster, "trace.list", other, **query).json()["result"]["traces"] == []
 
 
 async def test_key_with_a_prefix_does_not_see_the_holder_of_a_tree_lock_above_it(cluster: LocalCluster) -> None:

@@ -31,6 +31,17 @@ class ListTimeouts(ListLockRecords, frozen=True, tag="lock.timeouts", forbid_unk
     """List the waits that timed out or that their callers gave up, newest first. Returns :class:`LockRecords`."""
 
 
+class Outage(Struct, frozen=True):
+    """A period in which the service could not renew a lease. Its times are accurate to about 10 s."""
+
+    cause: str
+    """``service`` if all routers or all nodes were down, or ``group`` if the lock's group had no leader."""
+    from_ms: int
+    """The start in Unix milliseconds. The holder lost the lock at most one TTL later."""
+    to_ms: int | None
+    """The end in Unix milliseconds, or None if it is not recorded yet."""
+
+
 class LockRecord(Struct, frozen=True):
     """A lost hold, or a wait that timed out."""
 
@@ -64,6 +75,9 @@ class LockRecord(Struct, frozen=True):
     """The id of the waiter's API key."""
     trace_id: str
     """The id under which a wait is traced, unless the tenant had too many traces. It is empty for a loss."""
+    outage: Outage | None = None
+    """The outage of the service during which a lost hold's lease expired, if one is recorded. ``at_ms`` may then be
+    after the service's return, long after the holder saw the loss."""
 
 
 class LockRecords(Struct, frozen=True):

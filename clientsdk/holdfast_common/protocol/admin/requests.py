@@ -27,6 +27,7 @@ from .days import ListUsageDays, UsageDayList
 from .events import EventList, ListEvents
 from .history import ListStats, Stats
 from .records import ListLosses, ListTimeouts, LockRecords
+from .traces import ListTraces, Traces
 
 NonNegativeInt = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 """A non-negative integer that the wire format can carry. Each handler checks its own, narrower range."""
@@ -294,6 +295,7 @@ AdminRequest = (
     | ListEvents
     | ListLosses
     | ListTimeouts
+    | ListTraces
 )
 
 READ_REQUESTS = (
@@ -316,6 +318,7 @@ READ_REQUESTS = (
     ListEvents,
     ListLosses,
     ListTimeouts,
+    ListTraces,
 )
 """The read-only request types."""
 
@@ -809,6 +812,7 @@ AdminResult = (
     | UsageDayList
     | EventList
     | LockRecords
+    | Traces
 )
 
 

@@ -68,7 +68,7 @@ function dayTable(days) {
   const total = (of) => figures(Object.fromEntries(["lock_ms", ...COUNTERS].map((name) => [name, sum(of, name)])));
   // Each tenant that has had this id gets its own bill.
   for (const [, own] of [...Map.groupBy(days, (one) => `${one.number} ${one.created_ms}`)].toReversed()) {
-    const title = own[0].deleted ? `Total of the tenant created ${absolute(own[0].created_ms)}` : "Total";
+    const title = own[0].deleted ? `Total of the deleted tenant, created ${absolute(own[0].created_ms)}` : "Total";
     if (days.length > 1) rows.push({ cells: [title, ...total(own), ""].map((text) => h("strong", {}, text)) });
   }
   const columns = [["Day", "short"], ...["Lock-hours", "Grants", "Writes", "Reads"].map((title) => [title, "figure"]), ["Flags"]];

@@ -117,8 +117,10 @@ function endedHolds(scope, past) {
   ];
   const shown = { order: { by: "ended_ms", descending: true }, limit: scope.kept.limit ?? PAST_SHOWN };
   return [
-    sortable(scope, "History", columns, rows, "No previous holders are recorded.", shown),
+    sortable(scope, "History", columns, rows, "No holder of this lock is among the tenant's latest holds.", shown),
     past.length >= PAST_SHOWN && !scope.kept.limit && h("button", { type: "button", onclick: more }, "Show more"),
+    hint(`This list looks back over at most the tenant's last ${number(PAST_SHOWN_MAX)} holds of each kind (short, medium, long and lost) in this ` +
+      "lock's group, whatever their names. For a busy tenant that is only seconds. The lists below reach back two weeks."),
   ];
 }
 

@@ -29,7 +29,14 @@ function recordTable(scope, caption, records, columns, empty) {
   return table(caption, all, rows, empty);
 }
 
-function reasonOf({ reason, detail }) {
+const outageOf = ({ cause, from_ms, to_ms }) => [
+  h("strong", { class: "warn" }, cause === "group" ? "The lock's group was down" : "The service was down"),
+  ", so the lease could not be renewed",
+  h("small", { class: "below" }, ` Outage from ${absolute(from_ms)}`, to_ms && ` to ${absolute(to_ms)}`),
+];
+
+function reasonOf({ reason, detail, outage }) {
+  if (outage) return outageOf(outage);
   // A holder that declares a loss itself, for example after `max_duration`, explains why.
   const text = reason === "expired" && detail ? "The holder stopped relying on the lock" : (REASONS[reason] ?? reason);
   return [text, detail && [": ", own(detail, { class: "own all" })]];
@@ -40,7 +47,11 @@ export function lossTable(scope, { records }, range) {
     ["When", "short", when], ["Holder", null, (one) => party(one.holder, one.token)], ["Held for", "figure", (one) => elapsed(one.took_ms)],
     ["Reason", "wide", reasonOf],
   ];
-  return recordTable(scope, "Lost locks", records, columns, `No lock was lost ${range.within}.`);
+  return [
+    recordTable(scope, "Lost locks", records, columns, `No lock was lost ${range.within}.`),
+    records.some((one) => one.outage) &&
+      hint("A loss in an outage may be dated after the service's return. Its holder lost the lock at most one TTL after the outage began."),
+  ];
 }
 
 export function timeoutTable(scope, { records }, range) {
