@@ -13,15 +13,15 @@ import socket
 import ssl
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
 CREDENTIALS: Final = Path("/api")
-DONE_FILE: Final = Path("/state/done")
-"""The file that the readiness probe checks, so that deployment tools can wait for the end of an update."""
+DONE_PORT: Final = 7005
+"""The port of the readiness probe. It is open only between updates, so that deployment tools can wait for their end."""
 DONE: Final = "all nodes are up to date and ready"
 POLL_S: Final = 1
 API_TIMEOUT_S: Final = 10
@@ -128,17 +128,38 @@ def step(namespace: str, name: str) -> str:
     return replace_next(pods, [f"{name}-{number}" for number in range(spec["replicas"])], revision)
 
 
+class DonePort:
+    def __init__(self) -> None:
+        self._server: socket.socket | None = None
+
+    def open(self) -> None:
+        """Listen, and discard the probes' connections, which would otherwise fill the backlog."""
+        if self._server is None:
+            has_ipv6 = socket.has_dualstack_ipv6()
+            family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
+            self._server = socket.create_server(("", DONE_PORT), family=family, dualstack_ipv6=has_ipv6)
+            self._server.setblocking(False)
+        with suppress(OSError):
+            while True:
+                self._server.accept()[0].close()
+
+    def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+
+
 def main(namespace: str, name: str) -> None:
-    logged = ""
+    logged, done_port = "", DonePort()
     while True:
         try:
             line = step(namespace, name)
         except (OSError, http.client.HTTPException) as error:
             line = f"retrying a request to the API server: {error}"
         if line == DONE:
-            DONE_FILE.touch()
+            done_port.open()
         else:
-            DONE_FILE.unlink(missing_ok=True)
+            done_port.close()
         if line != logged:
             print(logged := line, flush=True)
         time.sleep(POLL_S)

@@ -111,28 +111,24 @@ spec:
             memory: 32Mi
           limits:
             memory: 256Mi
+        ports:
+        - name: done
+          containerPort: 7005
         readinessProbe:
-          exec:
-            command:
-            - test
-            - -e
-            - /state/done
+          tcpSocket:
+            port: done
           periodSeconds: 2
           timeoutSeconds: 5
           failureThreshold: 1
         volumeMounts:
         - name: program
           mountPath: /program
-        - name: state
-          mountPath: /state
         - name: api
           mountPath: /api
       volumes:
       - name: program
         configMap:
           name: holdfast-updater
-      - name: state
-        emptyDir: {}
       - name: api
         projected:
           sources:

@@ -166,6 +166,11 @@ def test_nodes_never_share_a_machine_and_agents_have_a_quota() -> None:
     assert scope["values"] == [pods["holdfast-agent"]["spec"]["priorityClassName"]]
 
 
+def test_no_pod_has_a_local_volume_that_blocks_a_drain() -> None:
+    for found in (render(SWITCHES), build(KUBERNETES / "examples" / "tracing")):
+        assert [name for name, pod in pods_of(found).items() if "emptyDir" in str(pod)] == []
+
+
 def test_components_combine_with_the_image_of_the_base_and_match_the_chart(tmp_path: Path) -> None:
     shutil.copytree(KUBERNETES.parent, tmp_path / "infra", symlinks=True)
     base = tmp_path / "infra" / "kubernetes" / "base"

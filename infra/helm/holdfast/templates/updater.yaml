@@ -35,21 +35,19 @@ spec:
           resources:
             requests: {cpu: 10m, memory: 32Mi}
             limits: {memory: 256Mi}
+          ports:
+            - {name: done, containerPort: 7005}
           readinessProbe:
-            exec:
-              command: ["test", "-e", "/state/done"]
+            tcpSocket: {port: done}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 1
           volumeMounts:
             - {name: program, mountPath: /program}
-            - {name: state, mountPath: /state}
             - {name: api, mountPath: /api}
       volumes:
         - name: program
           configMap: {name: {{ $name }}}
-        - name: state
-          emptyDir: {}
         {{- include "holdfast.apiVolume" . | nindent 8 }}
 ---
 apiVersion: v1
