@@ -71,6 +71,7 @@ def base() -> dict[Path, str]:
             maps[found["metadata"]["name"]] = found["data"]
         else:
             files[name].append(_for_kustomize(found))
+    _follow_node_settings(files["updater.yaml"])
     texts = {name: yaml.safe_dump_all(found, sort_keys=False) for name, found in files.items()}
     texts["holdfast.toml"] = "".join("\n" + maps[f"holdfast-{role}"]["holdfast.toml"] for role in SERVERS)
     texts |= maps["holdfast-updater"]
@@ -92,6 +93,13 @@ def _for_kustomize(found: dict[str, Any]) -> dict[str, Any]:
         if rule["apiGroups"] == [""]:
             rule.pop("resourceNames", None)  # An overlay sets the number of nodes, so the pods' names are unknown.
     return found
+
+
+def _follow_node_settings(objects: list[dict[str, Any]]) -> None:
+    """Make the updater refer to the nodes' ConfigMaps, whose generated names replace the chart's checksum."""
+    (updater,) = (each for each in objects if each["kind"] == "Deployment")
+    sources = [{"configMap": {"name": name}} for name in ("holdfast-settings", "holdfast-node-settings")]
+    updater["spec"]["template"]["spec"]["volumes"].append({"name": "node-settings", "projected": {"sources": sources}})
 
 
 if __name__ == "__main__":

@@ -137,3 +137,10 @@ spec:
               expirationSeconds: 600
           - configMap:
               name: kube-root-ca.crt
+      - name: node-settings
+        projected:
+          sources:
+          - configMap:
+              name: holdfast-settings
+          - configMap:
+              name: holdfast-node-settings

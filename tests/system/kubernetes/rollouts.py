@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.support.containers import PATIENCE_S
+from tests.support.containers import PATIENCE_S, Container
 from tests.support.polling import wait_until
+from tests.system.integration.examples import commands
 
 from .control_plane import ControlPlane
 from .pods import Pods
@@ -40,6 +41,17 @@ class Rollout:
     def start_updater(self) -> None:
         self.pods.refresh()
         self.pods.start(UPDATER)
+
+    def report_updater_ready(self) -> None:
+        self.plane.await_scheduled(self.namespace, {UPDATER: 1})
+        patch = json.dumps({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}})
+        for pod in self.run("kubectl", "get", "pods", f"--selector=app={UPDATER}", "--output=name").split():
+            self.run("kubectl", "patch", pod, "--subresource=status", "--type=merge", "--patch", patch)
+
+    def start_documented_wait(self) -> Container:
+        (script,) = commands("docs/operations/kubernetes.md", "Updates")
+        script = script.replace("-n holdfast ", f"-n {self.namespace} ")
+        return self.plane.network.start("wait", [*self.plane.prefix, "sh", "-ec", script])
 
     def report(self, number: int, *, ready: bool = True, host: str = LISTENER, crashing: bool = False) -> None:
         address = self.plane.network.addresses[host]

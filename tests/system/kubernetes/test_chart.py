@@ -111,6 +111,17 @@ def test_change_restarts_only_the_pods_that_need_it() -> None:
     assert restarted_by("node.replicas=5,router.maxReplicas=20,monitors.enabled=true") == ["holdfast-updater"]
 
 
+def test_image_and_components_of_an_overlay_restart_the_updater_with_the_nodes(tmp_path: Path) -> None:
+    def pods_with(*components: str, **fields: Any) -> list[Any]:
+        pods = pods_of(build(overlay(tmp_path, KUBERNETES / "base", *components, **fields)))
+        return [pods["holdfast-node"], pods["holdfast-updater"]]
+
+    changed = [pods_with(each.name) for each in (KUBERNETES / "components").iterdir()]
+    changed.append(pods_with(images=[{"name": "holdfast", "newTag": "next"}]))
+    old_node, old_updater = pods_with()
+    assert [updater != old_updater for _, updater in changed] == [node != old_node for node, _ in changed]
+
+
 def test_one_process_renders_no_setting_and_the_policy_admits_all_further_ports() -> None:
     found = render({})
     assert found == render({"node": {"processes": None}})  # An upgrade with --reuse-values has no such value.

@@ -92,7 +92,7 @@ def test_update_pauses_for_each_failure_and_rollback_repairs_the_nodes(rollout: 
     assert rollout.images() == ["holdfast"] * 3
 
 
-def test_released_base_upgrades_and_a_restart_obeys_the_disruption_budget(
+def test_released_base_upgrades_and_a_restart_obeys_the_disruption_budget_while_the_caller_waits(
     rollout: Rollout, released: Path, tmp_path: Path
 ) -> None:
     def apply(base: Path) -> None:
@@ -107,9 +107,14 @@ def test_released_base_upgrades_and_a_restart_obeys_the_disruption_budget(
     rollout.start_nodes()
     apply(KUBERNETES / "base")
     allow_disruptions(0)
-    rollout.run("kubectl", "rollout", "restart", "statefulset", "holdfast-node")
+    rollout.report_updater_ready()
+    rollout.run("kubectl", "rollout", "restart", "statefulset", "holdfast-node")  # This changes only the StatefulSet.
+    waiting = rollout.start_documented_wait()
     rollout.start_updater()
     rollout.await_log("disruption budget")
     assert rollout.stopping() == []
     allow_disruptions(1)
     rollout.complete(2, 1, 0)
+    assert waiting.process.poll() is None, waiting.output
+    rollout.report_updater_ready()
+    assert "successfully rolled out" in waiting.finish()

@@ -55,8 +55,8 @@ def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_
 @pytest.mark.parametrize(
     ("name", "behavior", "literal", "roles"),
     [
-        ("holdfast-settings", "replace", "holdfast.toml=[node]", ["agent", "node", "router"]),
-        ("holdfast-node-settings", "merge", "HOLDFAST_NODE_LOG_LEVEL=debug", ["node"]),
+        ("holdfast-settings", "replace", "holdfast.toml=[node]", ["agent", "node", "router", "updater"]),
+        ("holdfast-node-settings", "merge", "HOLDFAST_NODE_LOG_LEVEL=debug", ["node", "updater"]),
         ("holdfast-router-settings", "merge", "HOLDFAST_ROUTER_RESP=0.0.0.0:8423", ["router"]),
         ("holdfast-agent-settings", "merge", "HOLDFAST_AGENT_LOG_LEVEL=debug", ["agent"]),
     ],

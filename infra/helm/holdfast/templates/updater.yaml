@@ -2,7 +2,7 @@
 {{- $nodes := print (include "holdfast.name" .) "-node" -}}
 {{- $values := pick .Values.node "nodeSelector" "tolerations" -}}
 {{- $program := .Files.Get "updater.py" -}}
-{{- /* A change of the nodes starts a new pod, which is ready when the update ends. Helm, Flux and Argo CD wait for it. */ -}}
+{{- /* A change of the nodes starts a new pod, which is ready when the update ends. Deployment tools wait for it. */ -}}
 {{- $checksum := print $program (include (print .Template.BasePath "/nodes.yaml") .) | sha256sum -}}
 apiVersion: apps/v1
 kind: Deployment

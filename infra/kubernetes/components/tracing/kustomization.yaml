@@ -16,3 +16,8 @@ patches:
       - op: add
         path: /spec/template/spec/containers/0/args/-
         value: --trace-ratio=0.01
+  - patch: | # GitOps tools wait for the nodes only if the updater changes too
+      apiVersion: apps/v1
+      kind: Deployment
+      metadata: {name: holdfast-updater}
+      spec: {template: {metadata: {annotations: {holdfast/tracing: "true"}}}}

@@ -6,6 +6,11 @@ resources:
   - access.yaml
 patches:
   - path: nodes.yaml
+  - patch: | # GitOps tools wait for the nodes only if the updater changes too
+      apiVersion: apps/v1
+      kind: Deployment
+      metadata: {name: holdfast-updater}
+      spec: {template: {metadata: {annotations: {holdfast/zones: "true"}}}}
 replacements: # the base may have renamed the image
   - source: {kind: StatefulSet, name: holdfast-node, fieldPath: "spec.template.spec.containers.[name=node].image"}
     targets:
