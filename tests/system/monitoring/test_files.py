@@ -36,7 +36,7 @@ def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_
     built = output_of("kustomize", "build", INFRA / "kubernetes" / folder)
     (tmp_path / "built.yaml").write_text(built)
     sidecar = INFRA / "kubernetes" / "examples" / "sidecar.yaml"
-    for version in ("1.30", "1.34"):
+    for version in ("1.30", "1.37"):
         output_of("kubernetes-validate", "--strict", "-k", version, tmp_path / "built.yaml", sidecar)
     assert of_kind(built, "PrometheusRule")["holdfast"]["spec"] == yaml.safe_load(rule_file())
     boards = of_kind(built, "ConfigMap")["holdfast-dashboards"]["data"]
