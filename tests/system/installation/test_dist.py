@@ -10,6 +10,8 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -95,6 +97,14 @@ def test_uncompiled_package_takes_a_lock(dist: Path, fresh: Fresh, pattern: str)
     (package,) = dist.glob(pattern)
     install_without_compiler(fresh, package)
     assert fresh.serve()["compiled"] is False
+
+
+@pytest.mark.long
+def test_source_archive_has_the_constraints_of_the_portable_wheels(dist: Path) -> None:
+    variables = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["cibuildwheel"]["environment"]
+    with tarfile.open(*dist.glob("*.tar.gz")) as archive:
+        files = {f"/project/{name.partition('/')[2]}" for name in archive.getnames()}
+    assert {variables["PIP_CONSTRAINT"], variables["PIP_BUILD_CONSTRAINT"]} <= files
 
 
 @pytest.mark.long
