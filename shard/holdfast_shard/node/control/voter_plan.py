@@ -137,7 +137,7 @@ class MembershipPlan:
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
         """Record that a node has joined, once the routers reach it and it votes wherever it is wanted."""
         if node not in self._reports:
-            advice = f"start it, or run 'holdfast node remove {node}'"
+            advice = f"check that the firewall admits its port, start it, or run 'holdfast node remove {node}'"
             return Waiting(META_GROUP, "node_down", f"node {node} is joining, but does not respond: {advice}")
         if unreached := self._reports[node].unreached:
             advice = "check its --advertise address and the firewall"

@@ -104,6 +104,7 @@ def test_cluster_is_not_settled_until_a_joining_node_responds():
     cluster.down.add(4)
     assert cluster.run() == {0: "node_down"}
     assert cluster.plan().waiting[0].detail.endswith("start it, or run 'holdfast node remove 4'")
+    assert "firewall" in cluster.plan().waiting[0].detail
     cluster.meta.make(RemoveNode(4))
     assert cluster.run() == {}
 
