@@ -11,7 +11,7 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import pytest
@@ -23,7 +23,7 @@ from tests.system.integration.examples import ROOT, blocks, commands
 from tests.system.monitoring.shipped import rule_file
 
 from .debian import debian_as_root
-from .machines import HOSTS, SPARE, Site, running_site
+from .machines import HOSTS, SPARE, Site, remote, running_site
 from .manual import DEPLOY, RECOVERY, assert_still_held, holding, print_logs, use_cluster
 
 pytestmark = [
@@ -212,6 +212,45 @@ def test_number_is_raised_on_one_host_and_then_on_all(site: Site) -> None:
         restart(site, 2, 3)
         settle(site, addresses(*HOSTS))
         assert len(router_pids(site)) == 6
+        assert_still_held(site, held, tokens)
+
+
+@contextmanager
+def further_ports_blocked(site: Site) -> Iterator[None]:
+    """Drop the responses of each host's further ports to other hosts, which is what a firewall looks like to them."""
+    rule = "for n in 1 2 3; do ip -n h$n rule {} ipproto tcp sport 7302-7364 blackhole; done"
+    site.run(rule.format("add"))
+    try:
+        yield
+    finally:
+        site.run(rule.format("delete"))
+
+
+def test_blocked_port_range_is_named_and_costs_no_lock(site: Site) -> None:
+    def await_output(script: str, *texts: str) -> None:
+        def is_shown() -> bool:
+            print(output := site.attempt(f"{script} 2>&1").stdout)
+            return all(text in output for text in texts)
+
+        wait_until(is_shown, f"{texts} from {script}", PATIENCE_S, interval_s=1)
+
+    write_settings(site, 1, 1)
+    deploy(site)
+    with holding_on_every_interface(site) as held:
+        tokens = held()
+        write_settings(site, 2, 1)
+        copy_and_start(site)
+        with further_ports_blocked(site):
+            site.on(1, "systemctl restart --no-block holdfast-node")
+            unit = remote(1, "systemctl show -p ActiveState -p StatusText holdfast-node")
+            await_output(unit, "activating", "Not ready: process 2: the node is reached by 1 of 3 routers")
+            await_output(remote(1, "journalctl -u holdfast-node -g routers"), "routers do not reach this node")
+            await_output("holdfast cluster wait --timeout 1s", "node 4 is joining", "firewall")
+            await_output("holdfast status", "node 4")
+            site.run("holdfast lock new -- true")
+            assert_still_held(site, held, tokens)
+        settle(site, addresses(*HOSTS, ports=[7001]) | addresses(1, ports=[7302]))
+        await_output(unit, "StatusText=Running")
         assert_still_held(site, held, tokens)
 
 
