@@ -13,6 +13,7 @@ from holdfast_common.protocol.history import FindPoints, Point, Series
 from holdfast_shard.recorder import file, service
 from holdfast_shard.recorder.file import HistoryFile
 from holdfast_shard.recorder.service import Recorder
+from tests.simulation.geography import FAR
 from tests.simulation.test_readiness import Scene, started
 
 TENANT = 1
@@ -103,6 +104,51 @@ def test_rolling_restart_of_all_servers_loses_nothing_and_leaves_no_gap(history:
     for node in (1, 2, 3):
         series = history.series(node)
         assert (total(series), series.gaps) == (25, [])
+
+
+@pytest.mark.parametrize("step_s", [7200, -7200])
+def test_history_follows_a_correction_of_all_clocks(history: History, step_s: int) -> None:
+    scene = history.scene
+    before_ms = history.since_ms
+    for machine in (*scene.nodes, *scene.routers):
+        machine.set_wall(step_s)
+    scene.within(4)
+    history.since_ms = history.router.history.outbox.now_ms()
+    assert history.since_ms == pytest.approx(before_ms + 1000 * (step_s + 4), abs=1000)
+    history.count_in_every_server()
+    scene.within(25)
+    series = history.series()
+    assert (total(series), series.gaps) == (5, [])
+    assert 0 <= history.router.history.outbox.now_ms() - series.through_ms <= 12_000
+    if step_s > 0:  # The machines may have slept.
+        history.since_ms = before_ms
+        (gap,) = history.series().gaps
+        assert (gap.cause, gap.to_ms - gap.from_ms) == ("all", pytest.approx(1000 * step_s, abs=3000))
+
+
+@pytest.mark.parametrize("error_s", [1000 * 86_400, -7200])
+def test_wrong_host_of_meta_leader_and_routers_neither_misdates_nor_erases(history: History, error_s: int) -> None:
+    scene = history.scene
+    history.count_in_every_server()
+    scene.within(15)
+    leader = next(node for node in scene.nodes if node.replicas[0].ready)
+    for machine in (leader, *scene.routers):
+        machine.set_wall(error_s)
+    scene.within(4)
+    history.count_in_every_server()
+    scene.within(15)
+    scene.restart(leader)
+    scene.within(35)
+    for node in scene.nodes:
+        series = history.series(node.number)
+        assert (total(series), series.gaps) == (10, [])
+        assert node.node.clocks.ahead_s() == pytest.approx(error_s if node is leader else 0, abs=0.1)
+
+
+def test_clock_offset_excludes_the_delay_between_distant_nodes() -> None:
+    with started(1, FAR) as scene:
+        scene.within(10)
+        assert [node.node.clocks.ahead_s() for node in scene.nodes] == pytest.approx([0] * 3, abs=0.05)  # Clocks drift.
 
 
 def test_lost_node_takes_at_most_20_s_with_it_which_show_as_a_gap(history: History) -> None:

@@ -384,3 +384,4 @@ decode_history_request: Callable[[bytes], Request] = decoder(Request)  # type: i
 decode_point = decoder(Point)
 decode_reply = decoder(Reply)
 decode_report = decoder(Report)
+decode_span = decoder(Span)

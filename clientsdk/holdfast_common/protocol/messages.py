@@ -50,7 +50,8 @@ class Msg(enum.IntEnum):
     of tenant numbers, and each shard group in the response then includes those tenants' ``usage``."""
     PING = 12
     PONG = 13
-    """The response to PING. A router of level 6 sends an SDK the ``list[int]`` of the groups that it cannot serve."""
+    """The response to PING. A router of level 6 sends an SDK the ``list[int]`` of the groups that it cannot serve.
+    A node sends another node its clocks' times, which this package does not interpret."""
     PEER = 14
     """Node to node: a bundle of Raft messages, which this package does not interpret."""
     TENANTS = 15
@@ -366,7 +367,7 @@ class MetaHeartbeat(Struct, array_like=True, frozen=True):
     routers: int
     """The number of distinct router processes that are connected to that leader."""
     wall_ms: int = 0
-    """The leader's Unix time, or 0 from an earlier release."""
+    """The leader's Unix time, unless other machines have outvoted its clock, or 0 from an earlier release."""
     median_wall_ms: int = 0
     """The median of the nodes' Unix times."""
 

@@ -25,6 +25,10 @@ TENANTS_PER_SLICE: Final = 40
 """The number of tenants that a source reads without a pause, in about a millisecond."""
 SLICE_PAUSE_S: Final = 0.001
 VERY_SLOW_MS: Final = 1000
+CLOCK_CHECK_MS: Final = 1000
+CLOCK_STEP_MS: Final = 2000
+"""The interval at which a server compares the cluster's time with its monotonic clock, and the least change that
+counts as a step."""
 _TRACES: Final = (RecordKind.TRACE, RecordKind.SAMPLED_TRACE)
 
 
@@ -38,14 +42,6 @@ async def run_in_slices(steps: Iterable[object]) -> None:
     for count, _ in enumerate(steps, start=1):
         if count % TENANTS_PER_SLICE == 0:
             await asyncio.sleep(SLICE_PAUSE_S)
-
-
-async def await_round_end(now_ms: int, round_ms: int) -> int:
-    """Wait for the end of the current round and return it. All servers end their rounds at the same times."""
-    # A timer that fires slightly early must not end the same round twice.
-    end_ms = ((now_ms + round_ms // 100 + 2) // round_ms + 1) * round_ms
-    await asyncio.sleep((end_ms - now_ms) / 1000)
-    return end_ms
 
 
 class ReportQueue:
@@ -81,6 +77,10 @@ class Outbox:
         self._source = source
         self._started_ms = self._from_ms = now_ms()
         self._number = 0
+        self._offset_ms: int | None = None
+        """The cluster's time minus the monotonic time, at the last check."""
+        self._step_ms = 0
+        """The step of the clock that ends the current round."""
         self._points: dict[int, Raw] = {}
         self._records: dict[int, dict[int, list[Record]]] = {}
         """The records of this round, by tenant and kind."""
@@ -97,6 +97,35 @@ class Outbox:
         """Discard the points so far, and begin the first round now."""
         self._started_ms = self._from_ms = self.now_ms()
         self._points, self._dropped = {}, {}
+
+    async def await_round_end(self, round_ms: int) -> int:
+        """Wait for the end of the current round and return it. All servers end their rounds at the same times.
+
+        A step of the clock ends the round at once, by the old clock, and the next one begins by the new clock. So no
+        report covers the time that was skipped, in which the machine may have slept.
+        """
+        end_ms = 0
+        while True:
+            now_ms, step_ms = self._read_clock()
+            if step_ms and self._number:
+                self._step_ms = step_ms
+                return now_ms - step_ms
+            if step_ms:  # A server that has just started had only its own clock.
+                self._started_ms = self._from_ms = self._from_ms + step_ms
+                end_ms = 0
+            end_ms = end_ms or (max(now_ms, self._from_ms) // round_ms + 1) * round_ms
+            if now_ms >= end_ms:
+                return end_ms
+            await asyncio.sleep(min(end_ms - now_ms, CLOCK_CHECK_MS) / 1000)
+
+    def _read_clock(self) -> tuple[int, int]:
+        """Return the time, and the step that the clock has made since the last call, or 0."""
+        now_ms, before_ms = self.now_ms(), self._offset_ms
+        self._offset_ms = now_ms - int(1000 * asyncio.get_running_loop().time())
+        if before_ms is None:
+            return now_ms, min(now_ms - self._from_ms, 0)
+        step_ms = self._offset_ms - before_ms
+        return now_ms, step_ms if abs(step_ms) >= CLOCK_STEP_MS else 0
 
     def add_point(self, tenant: int, point: Point) -> None:
         if tenant in self._points:
@@ -147,7 +176,7 @@ class Outbox:
         number = self._number
         span = Span(self._source, self._started_ms, number, number, from_ms, to_ms, round_ms, is_final, silent)
         self.reports.add(encode(Report(span, self._points, records)))
-        self._from_ms, self._points, self._dropped = to_ms, {}, {}
+        self._from_ms, self._points, self._dropped, self._step_ms = to_ms + self._step_ms, {}, {}, 0
 
     def _take_records(self) -> list[Record]:
         """Return the records that fit into a report. Tenants take turns, and so do the kinds of each tenant."""

@@ -14,7 +14,7 @@ from holdfast_common.protocol.frames import DECODE_ERRORS
 from holdfast_common.protocol.history import TO_NODE, Failure, Record, Report, Write, decode_report
 from holdfast_common.protocol.limits import HISTORY_QUEUE_BYTES, HISTORY_ROUND_S
 from holdfast_common.protocol.relay import RouterState
-from holdfast_common.servers.history import Outbox, ReportQueue, await_round_end, run_in_slices
+from holdfast_common.servers.history import Outbox, ReportQueue, run_in_slices
 from holdfast_common.servers.telemetry.histogram import Durations
 
 from ..admission.limiter import RateLimiter
@@ -108,7 +108,7 @@ class Reporter:
             self.outbox.start_anew()
         while True:
             round_ms = self.round_ms
-            end_ms = await await_round_end(self.outbox.now_ms(), round_ms)
+            end_ms = await self.outbox.await_round_end(round_ms)
             await run_in_slices(self._source.collect())
             self.outbox.end_round(end_ms, round_ms, silent=self._silent_servers())
             await asyncio.gather(self.recorders.probe(), asyncio.sleep(DELIVERY_DELAY * round_ms / 1000))

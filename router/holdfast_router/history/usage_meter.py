@@ -27,6 +27,7 @@ from holdfast_common.protocol.usage import TENANTS_PER_READ_MAX
 
 from ..admin.usage import UsageAdmin
 from ..meta.directory import Directory
+from .days import LATE_MS
 from .readings import (
     DAY_MS,
     HOUR_MS,
@@ -134,11 +135,16 @@ class UsageMeter:
         if last is None:  # The history is new, or has been lost.
             self._stored = {key: each for key, each in self._stored.items() if each.pool != pool}
         is_first = last is None or last.restored_ms != restored_ms or last.at_ms < start_of_day(now_ms)
+        # If the clock was set back over midnight, the day begins again. Its new readings must precede the old ones.
+        begins_again = not is_first and now_ms % DAY_MS < LATE_MS and self._hours.get(pool) == now_ms // HOUR_MS - 1
+        kind = RecordKind.USAGE if is_first or begins_again else RecordKind.HOURLY_USAGE
         is_partial = not await self._usage.collect_reports([tenant.number for tenant in tenants])
         for start in range(0, len(tenants), TENANTS_PER_READ_MAX):
             batch = tenants[start : start + TENANTS_PER_READ_MAX]
             readings = await self.read(batch, is_partial=is_partial)
-            await self._store_changed(RecordKind.USAGE if is_first else RecordKind.HOURLY_USAGE, batch, readings)
+            if begins_again:
+                readings = [replace(each, at_ms=start_of_day(now_ms)) for each in readings]
+            await self._store_changed(kind, batch, readings)
             await asyncio.sleep(PAUSE_S)
         if is_first:
             end_ms = min(max(self._directory.cluster_clock.now_ms(), now_ms), start_of_day(now_ms) + DAY_MS - 1)

@@ -20,7 +20,7 @@ class ClusterClock:
     """Provides a Unix time that no single wrong clock can move by more than ``CLOCK_TOLERANCE_MS``.
 
     It compares the router's wall clock, that of the meta group's leader, and the median of the nodes' clocks. The
-    median alone would not do: nodes exchange their times only when they connect, so it misses later corrections.
+    median alone would not do: it cannot decide between two machines, and in earlier releases it misses corrections.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:

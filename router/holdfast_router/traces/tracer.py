@@ -178,7 +178,8 @@ class Tracer:
             for hop in trace.spans[: trace.spans.index(span)]:
                 hop.end_ns = span.end_ns  # The hop may end slightly later, but the router cannot know that.
         if self.archive is not None and all(each.end_ns for each in trace.spans):
-            self.archive.store(trace)
+            # Spans have this machine's time, which may be wrong. Rounding leaves those of a right clock as they are.
+            self.archive.store(trace, round(self.archive.now_ms() - time_ns() // 10**6, -3))
         if self._export is not None:
             self._export([span])
 

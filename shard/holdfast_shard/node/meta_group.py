@@ -135,7 +135,7 @@ class MetaPublisher:
         if self._is_leader:
             clocks = self._clocks
             return Msg.BEAT, encode(
-                MetaHeartbeat(version, self._router_count(), clocks.wall_ms, int(clocks.unix_s() * 1000))
+                MetaHeartbeat(version, self._router_count(), clocks.checked_wall_ms(), clocks.current_ms())
             )
         return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
 

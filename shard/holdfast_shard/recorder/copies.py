@@ -19,11 +19,11 @@ from holdfast_common.protocol.history import (
     ExportRecords,
     Marks,
     decode_point,
+    decode_span,
 )
 
 from . import retention
 from .schema import INSERTS
-from .writer import decode_span
 
 COPY_BYTES: Final = 256 << 10
 """The size of one piece. It shares a connection with lock operations."""

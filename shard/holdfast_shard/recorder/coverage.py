@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, pairwise
 from typing import Final
 
-from holdfast_common.protocol.history import Gap, Span
-
-from .writer import decode_span
+from holdfast_common.protocol.history import Gap, Span, decode_span
 
 LOST_ROUNDS: Final = 2
 """The rounds that a failed server takes with it: the current one, and one that was not delivered yet."""
 OVERDUE_MS: Final = 5_000
 """The further time after which a server that has stopped reporting counts as failed."""
+AHEAD_MS: Final = 10_000
+"""The time by which a server's clock may be ahead. Later reports were made before the clock was set back."""
 GAPS_MAX: Final = 200
 
 
@@ -26,10 +26,11 @@ class Coverage:
         self._spans = sorted((decode_span(body) for (body,) in rows), key=lambda each: (*_process(each), each.first))
         self._now_ms = now_ms
         self._has_earlier = bool(db.execute("SELECT 1 FROM spans WHERE until < ? LIMIT 1", (since_ms,)).fetchone())
-        self.periods = _union((span.from_ms, span.to_ms) for span in self._spans)
+        begun = [span for span in self._spans if span.from_ms <= now_ms + AHEAD_MS]
+        self.periods = _union((span.from_ms, span.to_ms) for span in begun)
         """The periods for which at least one source has reported, in order."""
-        running = (span.to_ms for span in self._spans if not span.is_final and not self._is_overdue(span))
-        self.through_ms = max(running, default=0)
+        running = (span.to_ms for span in begun if not span.is_final and not self._is_overdue(span))
+        self.through_ms = max((to_ms for to_ms in running if to_ms <= now_ms + AHEAD_MS), default=0)
 
     def _is_overdue(self, span: Span) -> bool:
         return self._now_ms > span.to_ms + LOST_ROUNDS * span.round_ms + OVERDUE_MS

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from holdfast_common.protocol.history import Owner, RecordKind
+from holdfast_common.protocol.history import Owner, RecordKind, decode_span
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 
@@ -48,6 +48,7 @@ RECORDS_PER_TURN: Final = 4
 
 def expire(db: sqlite3.Connection, now_ms: int) -> None:
     """Delete rows that have reached their age. A large number takes several calls."""
+    now_ms = _confirmed_ms(db, now_ms)
     for step_ms, kept_ms in TIERS.items():
         rows = 0
         while rows < ROWS_PER_STEP and (oldest := _oldest(db, step_ms)) is not None and oldest < now_ms - kept_ms:
@@ -56,6 +57,19 @@ def expire(db: sqlite3.Connection, now_ms: int) -> None:
     for kind in _sizes(db).keys() - {POINTS}:
         before_ms = now_ms - RETENTIONS.get(kind, _UNKNOWN).days * DAY_MS
         _delete_records(db, "kind = ? AND at < ?", (kind, before_ms), ROWS_PER_STEP)
+
+
+def _confirmed_ms(db: sqlite3.Connection, now_ms: int) -> int:
+    """Return the time up to ``now_ms`` that a router's reports confirm, so that a wrong clock deletes nothing.
+
+    After a step forward, the router's number of rounds tells the time, until the new clock has lasted for a day.
+    """
+    query = "SELECT body FROM spans WHERE until <= ? AND source LIKE 'router %' ORDER BY until DESC LIMIT 1"
+    for (body,) in db.execute(query, (now_ms + FINEST_MS,)).fetchall():
+        span = decode_span(body)
+        has_lasted = span.to_ms - span.from_ms >= DAY_MS
+        return min(now_ms, span.to_ms if has_lasted else span.started_ms + span.last * span.round_ms)
+    return now_ms
 
 
 def prune(db: sqlite3.Connection, tenants: Collection[Owner], before_ms: int) -> None:

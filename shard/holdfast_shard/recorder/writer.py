@@ -9,13 +9,11 @@ from operator import add
 
 from msgspec.structs import replace
 
-from holdfast_common.protocol.frames import decoder, encode
-from holdfast_common.protocol.history import Owner, Point, Record, Report, Span, Use, Write, decode_point
+from holdfast_common.protocol.frames import encode
+from holdfast_common.protocol.history import Owner, Point, Record, Report, Span, Use, Write, decode_point, decode_span
 
 from .retention import FINEST_MS, TIERS
 from .schema import INSERTS
-
-decode_span = decoder(Span)
 
 
 class Writer:

@@ -137,6 +137,14 @@ async def test_outage_over_midnight_moves_usage_and_flags_the_days(world: World,
     assert await world.summary() == ["08-01 1", "08-02 14 gap", "08-03 0 gap", "08-04 16 gap", "08-05 0 open"]
 
 
+async def test_day_begins_again_after_the_clock_was_set_back_over_midnight(world: World) -> None:
+    await world.at(2, used=1)
+    await world.at(1, 23, used=2)
+    await world.at(2, 0.001, used=4)
+    await world.at(3, used=8)
+    assert await world.summary() == ["08-01 7", "08-02 8", "08-03 0 open"]
+
+
 async def test_missing_report_flags_both_days(world: World) -> None:
     world.have_routers_reported = False
     await world.at(2, used=1)

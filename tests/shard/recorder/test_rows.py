@@ -4,7 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_common.protocol.history import Erase, FindRates, Gap, Point, Prune, Record, RecordKind
+from holdfast_common.protocol.history import (
+    Erase,
+    FindRates,
+    Gap,
+    Point,
+    Prune,
+    Record,
+    RecordKind,
+    Report,
+    Span,
+    Write,
+)
 from holdfast_shard.recorder import copies, service
 from holdfast_shard.recorder.retention import DAY_MS, HOUR_MS
 
@@ -92,6 +103,36 @@ def test_records_expire_by_kind(store: Store) -> None:
     store.add(Record(kind, 1, START_MS, b"", kind.name) for kind in (LOSS, USAGE))
     store.report(15 * DAY_MS // ROUND_MS, {})
     assert store.names(LOSS, USAGE) == ["USAGE"]
+
+
+def test_wrong_clock_of_the_recorders_node_deletes_nothing(store: Store) -> None:
+    store.report(1, admitted(3))
+    store.add([Record(USAGE, 1, START_MS, b"", "usage")])
+    store.now_ms += 1000 * DAY_MS
+    store.add([Record(LOSS, 1, START_MS, b"", "loss")])
+    store.now_ms -= 1000 * DAY_MS
+    assert (store.operations(), store.names(USAGE)) == (3, ["usage"])
+
+
+@pytest.mark.parametrize(("lasted_ms", "names"), [(DAY_MS - 1, ["loss"]), (DAY_MS, [])])
+def test_rows_expire_by_a_clock_that_has_stepped_forward_only_after_a_day(
+    store: Store, lasted_ms: int, names: list[str]
+) -> None:
+    store.report(1, {})
+    store.add([Record(LOSS, 1, START_MS, b"", "loss")])
+    store.now_ms += 100 * DAY_MS
+    span = Span("router a", START_MS, 2, 2, store.now_ms - lasted_ms, store.now_ms, ROUND_MS)
+    store.ask(Write([Report(span, {}, [])], [], {}))
+    assert store.names(LOSS) == names
+
+
+def test_reports_from_before_the_clock_was_set_back_are_neither_the_present_nor_a_gap(store: Store) -> None:
+    span = Span("router a", START_MS + DAY_MS, 1, 1, START_MS + DAY_MS, START_MS + DAY_MS + ROUND_MS, ROUND_MS)
+    store.ask(Write([Report(span, {}, [])], [], {}))
+    store.report(1, admitted(30), "router b")
+    store.now_ms += 3000
+    assert (store.series().through_ms, store.series().gaps) == (START_MS + ROUND_MS, [])
+    assert store.ask(FindRates(0, [OWNER]), list[dict[str, float]]) == [{"admitted": 3}]
 
 
 def test_copies_agree_after_outages_and_a_wiped_file(new_store, monkeypatch: pytest.MonkeyPatch) -> None:

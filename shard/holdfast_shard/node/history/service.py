@@ -14,7 +14,7 @@ from holdfast_common.protocol.history import TO_NODE, TO_WAITS, Failure, Write, 
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.records import decode_adopt_wait
 from holdfast_common.protocol.stream import Connection
-from holdfast_common.servers.history import Outbox, await_round_end, run_in_slices
+from holdfast_common.servers.history import Outbox, run_in_slices
 from holdfast_shard.machine import META_GROUP, MetaMachine
 from holdfast_shard.recorder.channel import FILE
 
@@ -42,7 +42,7 @@ class NodeHistory:
         self._engine = engine
         self._meta_replicas = meta_replicas
         self._round_ms = environment.history_round_ms
-        self.outbox = Outbox(f"node {node}", lambda: int(1000 * clocks.unix_s()))
+        self.outbox = Outbox(f"node {node}", clocks.current_ms)
         self._source = NodeSource(engine.services, totals, self.outbox)
         self._notes = Notes(node, self.outbox)
         totals.new_witness = partial(GroupWitness, self._notes)
@@ -76,7 +76,7 @@ class NodeHistory:
 
     async def _end_rounds(self) -> None:
         while True:
-            end_ms = await await_round_end(self.outbox.now_ms(), self._round_ms)
+            end_ms = await self.outbox.await_round_end(self._round_ms)
             await run_in_slices(self._source.collect())
             self.outbox.end_round(end_ms, self._round_ms)
             self._notes.forget_old_waits(end_ms)

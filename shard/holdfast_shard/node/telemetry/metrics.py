@@ -207,7 +207,7 @@ class NodeMetrics:
         gauge(
             "clock.ahead_seconds",
             observe_value(lambda: self._clock_ahead_s),
-            "Offset of this node's clock from the median of all nodes, measured when they last connected",
+            "Offset of this node's clock from the median of all machines' clocks, measured every second",
         )
         gauge(
             "last_backup_timestamp_seconds",
