@@ -210,7 +210,7 @@ def test_read_of_a_sorted_set_logs_the_clock(stage: Stage) -> None:
 def counted_polls(stage: Stage) -> tuple[int, int, int]:
     """Return the group's counts of failed acquires, samples of contention and writes."""
     machine = stage.leader.node.engine.machines[GROUP]
-    sampled = sum(waited_ms // NO_WAIT for _, waited_ms in machine.contention_between(TENANT, -1, machine.clock_ms))
+    sampled = sum(sample[-1] // NO_WAIT for sample in machine._lock_table.tenants[TENANT].stats.contention)
     return machine.failures_of(TENANT).counts[FOUND_BUSY], sampled, machine.totals_of(TENANT).writes
 
 

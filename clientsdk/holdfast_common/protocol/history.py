@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable
+from itertools import chain, islice
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Raw, Struct
@@ -42,7 +43,7 @@ REQUEST, WAIT, HOLD = "request", "wait", "hold"
 Use = tuple[Count, Count, Count, Count]
 """A tenant's holds, waiters and sessions, and its use of the quota ``held``, which includes marks."""
 Contention = tuple[Count, Count, Count]
-"""The number of waits for a lock, their total milliseconds, and the number of tries that found the lock busy."""
+"""The number of waits for a lock, their total milliseconds, and the number of acquires that did not get it."""
 
 
 class Point(Struct, array_like=True, omit_defaults=True):
@@ -54,6 +55,8 @@ class Point(Struct, array_like=True, omit_defaults=True):
     use: Use | None = None
     """The highest use of the quotas. In a report, it is the use in the source's groups at the end of the round."""
     contended: dict[str, Contention] = {}
+    peak_rate: float = 0
+    """The most admitted operations per second in one round, over all routers. Recorders set it, but not in 0.7.0."""
 
     def add(self, other: Point) -> None:
         """Add the activity of another period or source."""
@@ -63,6 +66,7 @@ class Point(Struct, array_like=True, omit_defaults=True):
         if other.use is not None:
             held, waiters, sessions, quota = map(max, self.use or other.use, other.use)
             self.use = held, waiters, sessions, quota
+        self.peak_rate = max(self.peak_rate, other.peak_rate)
         if other.contended:
             add_contention(self.contended, other.contended)
             self.contended = most_contended(self.contended)
@@ -79,18 +83,21 @@ def add_contention(locks: dict[str, Contention], more: dict[str, Contention]) ->
         locks[name] = before[0] + waits, before[1] + waited_ms, before[2] + busy
 
 
-def rank_contended(locks: dict[str, Contention]) -> list[str]:
-    """Return the names, starting with the longest total wait."""
-    return sorted(locks, key=lambda name: (-locks[name][1], -locks[name][2], name))
+def top_contended(locks: dict[str, Contention], count: int) -> dict[str, Contention]:
+    """Return up to ``count`` locks, alternating between the longest waits and the most failed attempts."""
+    by_wait = sorted(locks, key=lambda name: (-locks[name][1], -locks[name][2], name))
+    by_failures = sorted(by_wait, key=lambda name: -locks[name][2])
+    names = dict.fromkeys(chain.from_iterable(zip(by_wait, by_failures, strict=True)))
+    return {name: locks[name] for name in islice(names, count)}
 
 
 def most_contended(locks: dict[str, Contention]) -> dict[str, Contention]:
     """Return the locks that a point keeps."""
     kept, size = {}, 0
-    for name in rank_contended(locks)[:HISTORY_CONTENDED_MAX]:
+    for name, contention in top_contended(locks, HISTORY_CONTENDED_MAX).items():
         size += len(name.encode())
         if size <= HISTORY_CONTENDED_BYTES_MAX:
-            kept[name] = locks[name]
+            kept[name] = contention
     return kept
 
 
@@ -142,7 +149,7 @@ class Span(Struct, array_like=True, frozen=True):
     """The numbers of the first and the last report. A source starts at 1."""
     from_ms: Count
     to_ms: Count
-    round_ms: Count
+    round_ms: Annotated[int, Meta(gt=0, le=TOKEN_MAX)]
     is_final: bool = False
     """Whether the source has shut down."""
     silent: tuple[str, ...] = ()
@@ -270,12 +277,14 @@ class Step(Struct, array_like=True, frozen=True):
 class Series(Struct, array_like=True, frozen=True):
     step_ms: int
     steps: list[Step]
-    """The steps for which a source has reported, oldest first, without their contended names."""
+    """The steps for which a source has reported, oldest first, without contended names and peak rates."""
     contended: dict[str, Contention]
     """The most contended locks of the whole range, in order."""
     gaps: list[Gap]
     through_ms: int
     """The end of the latest round, or 0 if the sources have stopped reporting."""
+    peak_rate: float | None = None
+    """The highest rate of admitted operations in the steps, or None from a recorder of 0.7.0."""
 
 
 class FindRates(Query, array_like=True, frozen=True, tag=8):

@@ -342,9 +342,9 @@ HISTORY_RECORD_BYTES: Final = 256 << 10
 HISTORY_TRACES_MAX: Final = 20
 HISTORY_RECORDS_MAX: Final = 200
 """The number of a tenant's records of one kind in one report: for traces, and for all other kinds."""
-HISTORY_CONTENDED_MAX: Final = 5
+HISTORY_CONTENDED_MAX: Final = 20
 HISTORY_CONTENDED_BYTES_MAX: Final = 1024
-"""The number and the total size of the contended names in one point."""
+"""The number and the total size of the contended names in one point. A query returns as many names."""
 HISTORY_STALL_S: Final = 20.0
 """The time without progress after which no change of the cluster waits for a recorder."""
 HISTORY_QUERY_S: Final = 1.0

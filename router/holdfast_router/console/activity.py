@@ -32,9 +32,9 @@ RANGES: Final[dict[RangeName, Range]] = {
     "7d": Range(3_600_000, 168),
 }
 POINTS_MAX: Final = 180
-"""The number of points into which a range with its own start is divided."""
-LAG_MS: Final = 30_000
-"""The time by which the latest round may be older than the present."""
+"""The most points into which a range with its own start is divided."""
+STEPS_MS: Final = tuple(1000 * seconds for seconds in (10, 30, 60, 300, 600, 1800, 3600, 7200))
+"""The steps of such a range. Each divides the next, so the steps of a range cover those of each part of it."""
 KEPT_MS: Final = 14 * 86_400_000
 
 T = TypeVar("T")
@@ -65,6 +65,8 @@ class Chart(Struct, frozen=True):
     gaps: list[HistoryGap]
     note: str
     """The reason why the history could not be read, or an empty string."""
+    peak_rate: float | None
+    """The highest rate of admitted operations in one round, or None if it is unknown."""
 
 
 class Activity:
@@ -86,24 +88,28 @@ class Activity:
         start_ms, end_ms = resolve_range(since_ms, until_ms, now_ms, step_ms * count)
         end_ms = min(end_ms, now_ms)
         start_ms = min(max(start_ms, end_ms - KEPT_MS), end_ms - 1)
+        note = ""
         if since_ms:
-            step_ms = -((start_ms - end_ms) // POINTS_MAX)
-        is_live = not since_ms and not until_ms
-        series, note = await self._series(scope, max(start_ms - is_live * LAG_MS, 0), end_ms, step_ms)
-        if is_live and series.through_ms:
-            end_ms = series.through_ms
-        end_ms += -end_ms % series.step_ms
-        if not since_ms:
-            start_ms = end_ms - step_ms * count
+            step_ms = next(each for each in STEPS_MS if each * POINTS_MAX >= end_ms - start_ms)
+        else:
+            if not until_ms:  # The chart ends with the latest round, and its tables must cover the same steps.
+                latest, note = await self._series(scope, now_ms, now_ms, 0)
+                end_ms = latest.through_ms or end_ms
+            start_ms = max(end_ms + -end_ms % step_ms - step_ms * count, 0)
+        series, note = (_unknown(step_ms), note) if note else await self._series(scope, start_ms, end_ms, step_ms)
         times = range(start_ms - start_ms % series.step_ms, end_ms, series.step_ms)
-        points, total = await self._stats.convert(scope.caller, [step for step in series.steps if step.at_ms in times])
+        points, total = await self._stats.convert(scope.caller, series.steps)
         return _chart(series, times, points, total, now_ms, note)
 
     async def _series(self, scope: Scope, since_ms: int, until_ms: int, step_ms: int) -> tuple[Series, str]:
         try:
             return await self._recorders.query(scope.find_points(since_ms, until_ms, step_ms), Series), ""
         except (Conflict, Overloaded, Throttled, Unavailable) as error:
-            return Series(step_ms, [], {}, [], 0), str(error)
+            return _unknown(step_ms), str(error)
+
+
+def _unknown(step_ms: int) -> Series:
+    return Series(step_ms, [], {}, [], 0)
 
 
 def _chart(
@@ -111,7 +117,7 @@ def _chart(
 ) -> Chart:
     by_time = {point.at_ms: point for point in points}
     steps = [by_time.get(at_ms) for at_ms in times]
-    gaps = [gap for gap in gaps_of(series) if gap.to_ms > times.start]
+    gaps = gaps_of(series)
 
     def column(value: Callable[[StatsPoint], T | None]) -> list[T | None]:
         return [None if point is None else value(point) for point in steps]
@@ -135,6 +141,7 @@ def _chart(
         contended=contended_of(series),
         gaps=gaps,
         note=note,
+        peak_rate=series.peak_rate,
     )
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import Final
 
 from holdfast_common.protocol.history import (
+    ADMITTED,
     Contention,
     FindOwners,
     FindPoints,
@@ -22,14 +24,14 @@ from holdfast_common.protocol.history import (
     Step,
     add_contention,
     decode_point,
-    rank_contended,
+    top_contended,
 )
+from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX
 
 from . import retention
 from .coverage import Coverage
 from .retention import FINEST_MS, TIERS
 
-CONTENDED_MAX: Final = 20
 PAGE_BYTES: Final = 512 << 10
 PAGE_RECORDS_MAX: Final = 1000
 
@@ -52,19 +54,38 @@ def find_points(db: sqlite3.Connection, query: FindPoints, now_ms: int) -> Serie
     covered = coverage.covered_ms(max(first_ms, floor_ms - floor_ms % step_ms), until_ms, step_ms)
     points = {at_ms: Point() for at_ms in covered}
     contended: dict[str, Contention] = {}
-    for at_ms, point in _points(db, query.owner, tier_ms, first_ms, until_ms + -until_ms % step_ms):
+    end_ms = until_ms + -until_ms % step_ms
+    rows = list(_points(db, query.owner, tier_ms, first_ms, end_ms))
+    peak_rate = _peak_rate(rows, tier_ms)
+    # A finer tier shows a higher peak if several writers share a round, or if a recorder of 0.7.0 has stored none.
+    for finer_ms in (each for each in TIERS if each < tier_ms):
+        from_ms = max(first_ms, now_ms - TIERS[finer_ms]) // finer_ms * finer_ms
+        peak_rate = max(peak_rate, _peak_rate(_points(db, query.owner, finer_ms, from_ms, end_ms), finer_ms))
+    for at_ms, point in rows:
         add_contention(
             contended, {name: each for name, each in point.contended.items() if name.startswith(query.prefix)}
         )
-        point.contended = {}
+        point.contended, point.peak_rate = {}, 0
         points.setdefault(at_ms - at_ms % step_ms, Point()).add(point)
+    top = top_contended(contended, HISTORY_CONTENDED_MAX)
     return Series(
         step_ms,
         [Step(at_ms, covered.get(at_ms, step_ms), points[at_ms]) for at_ms in sorted(points)],
-        {name: contended[name] for name in rank_contended(contended)[:CONTENDED_MAX]},
+        dict(sorted(top.items(), key=lambda each: (-each[1][1], -each[1][2], each[0]))),
         coverage.gaps(since_ms, until_ms, floor_ms) if since_ms < until_ms else [],
         coverage.through_ms,
+        peak_rate,
     )
+
+
+def _peak_rate(rows: Iterable[tuple[int, Point]], tier_ms: int) -> float:
+    """Return the highest rate of a round or a step in one tier."""
+    admitted: Counter[int] = Counter()
+    peak_rate = 0.0
+    for at_ms, point in rows:
+        admitted[at_ms] += point.counts.get(ADMITTED, 0)
+        peak_rate = max(peak_rate, point.peak_rate, 1000 * admitted[at_ms] / tier_ms)
+    return peak_rate
 
 
 def _points(

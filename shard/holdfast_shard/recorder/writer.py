@@ -5,15 +5,50 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from operator import add
+from typing import Final
 
 from msgspec.structs import replace
 
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.history import Owner, Point, Record, Report, Span, Use, Write, decode_point, decode_span
+from holdfast_common.protocol.history import (
+    ADMITTED,
+    Owner,
+    Point,
+    Record,
+    Report,
+    Span,
+    Use,
+    Write,
+    decode_point,
+    decode_span,
+)
 
 from .retention import FINEST_MS, TIERS
 from .schema import INSERTS
+
+ROUNDS_KEPT: Final = 6
+"""The number of rounds for which a writer still expects the reports of further servers."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The sums over the servers' reports of one round, by tenant, from which the peaks come."""
+
+    sources: set[str] = field(default_factory=set)
+    uses: dict[int, Use] = field(default_factory=dict)
+    rates: dict[int, float] = field(default_factory=dict)
+
+    def add(self, span: Span, tenant: int, point: Point) -> None:
+        """Add a server's point to the sums, and make those its peaks."""
+        # A sample from before the end of the round may include groups that another node leads at its end.
+        if point.use is not None and span.to_ms % span.round_ms == 0:
+            held, waiters, sessions, quota = map(add, self.uses.get(tenant, (0, 0, 0, 0)), point.use)
+            point.use = self.uses[tenant] = held, waiters, sessions, quota
+        if admitted := point.counts.get(ADMITTED):
+            rate = 1000 * admitted / max(span.to_ms - span.from_ms, span.round_ms)
+            point.peak_rate = self.rates[tenant] = self.rates.get(tenant, 0) + rate
 
 
 class Writer:
@@ -23,9 +58,8 @@ class Writer:
         self.db = db
         self._id = int.from_bytes(os.urandom(6))
         self._change = 0
-        self._round_end_ms = 0
-        self._round_use: dict[int, Use] = {}
-        """The sum of each tenant's use in the reports of the latest round."""
+        self._rounds: dict[int, _Round] = {}
+        """The rounds of the latest reports, by their end."""
 
     def write(self, writes: Iterable[Write]) -> None:
         """Store reports and records. The caller commits."""
@@ -64,20 +98,24 @@ class Writer:
 
     def _sum_points(self, report: Report, created_ms: dict[int, int], points: dict[tuple[int, Owner], Point]) -> None:
         at_ms = (report.span.to_ms - 1) // FINEST_MS * FINEST_MS
+        sums = self._round_of(report.span)
         for tenant, body in report.points.items():
             if tenant in created_ms:
                 point = decode_point(body)
-                if point.use is not None:
-                    point.use = self._sum_use(report.span.to_ms, tenant, point.use)
+                sums.add(report.span, tenant, point)
                 points.setdefault((at_ms, (tenant, created_ms[tenant])), Point()).add(point)
 
-    def _sum_use(self, round_end_ms: int, tenant: int, use: Use) -> Use:
-        """Add the use in one node's groups to that of the other nodes in the same round."""
-        if round_end_ms != self._round_end_ms:
-            self._round_end_ms, self._round_use = round_end_ms, {}
-        held, waiters, sessions, quota = map(add, self._round_use.get(tenant, (0, 0, 0, 0)), use)
-        total = self._round_use[tenant] = held, waiters, sessions, quota
-        return total
+    def _round_of(self, span: Span) -> _Round:
+        end_ms = span.to_ms + -span.to_ms % span.round_ms
+        sums = self._rounds.pop(end_ms, None)
+        if sums is None or span.source in sums.sources:  # A round repeats if the clock was set back.
+            sums = _Round()
+        if span.to_ms == end_ms:
+            sums.sources.add(span.source)
+        self._rounds[end_ms] = sums
+        if len(self._rounds) > ROUNDS_KEPT:
+            del self._rounds[next(iter(self._rounds))]
+        return sums
 
     def _add_point(self, step_ms: int, at_ms: int, owner: Owner, point: Point) -> None:
         query = "SELECT body FROM points WHERE step = ? AND at = ? AND tenant = ? AND created = ? AND writer = ?"

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast_common.protocol.frames import Kind, Mode, Options
 from holdfast_common.protocol.history import RecordKind, decode_point, decode_report
-from holdfast_common.protocol.limits import HISTORY_RECORDS_MAX, HISTORY_TRACES_MAX, SLOW_MS
+from holdfast_common.protocol.limits import CONTENTION_MAX, HISTORY_RECORDS_MAX, HISTORY_TRACES_MAX, SLOW_MS
 from holdfast_common.protocol.records import (
     HOLDER,
     AdoptWait,
@@ -18,7 +18,8 @@ from holdfast_common.protocol.records import (
     derive_trace_id,
 )
 from holdfast_common.servers.history import Outbox
-from holdfast_shard.node.history.notes import GroupWitness, Notes
+from holdfast_shard.machine.table.account import NO_WAIT
+from holdfast_shard.node.history.notes import COUNTED_NAMES_MAX, GroupWitness, Notes
 from holdfast_shard.node.telemetry.tenant_totals import TenantTotals
 from tests.shard.machine.driver import Cluster, Op
 from tests.shard.node.fake_leader import Leader
@@ -58,6 +59,30 @@ class Node:
 @pytest.fixture
 def node() -> Node:
     return Node()
+
+
+def test_each_wait_and_failed_attempt_counts_once_and_only_in_a_led_term(node: Node) -> None:
+    for name in ("polled", "awaited"):
+        node.first.acquire(name, ttl=60_000)
+    for _ in range(2):
+        node.second.acquire("awaited", wait=200)
+        node.group.pass_time(200)
+        for _ in range(CONTENTION_MAX + 1):
+            node.second.acquire("polled")
+        node.group.elect()
+    assert list(node.notes.contended.values()) == [{"awaited": (1, 200, 1), "polled": (0, 0, CONTENTION_MAX + 1)}]
+
+
+@pytest.mark.parametrize(("names", "kept"), [(COUNTED_NAMES_MAX,) * 2, (COUNTED_NAMES_MAX + 1, COUNTED_NAMES_MAX // 2)])
+def test_many_names_displace_only_the_least_contended_of_their_own_tenant(node: Node, names: int, kept: int) -> None:
+    witness = GroupWitness(node.notes, 1)
+    witness.on_contention(2, "neighbour", 1)
+    witness.on_contention(1, "polled", 50 * NO_WAIT)
+    for number in range(1, names):
+        witness.on_contention(1, str(number), number)
+    own, other = node.notes.contended[1], node.notes.contended[2]
+    assert (len(own), own["polled"], own[str(names - 1)]) == (kept, (0, 0, 50), (1, names - 1, 0))
+    assert other == {"neighbour": (1, 1, 0)}
 
 
 def test_only_the_leader_of_a_term_notes_its_losses_and_no_digest_changes(node: Node) -> None:

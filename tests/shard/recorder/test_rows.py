@@ -16,6 +16,7 @@ from holdfast_common.protocol.history import (
     Span,
     Write,
 )
+from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX
 from holdfast_shard.recorder import copies, service
 from holdfast_shard.recorder.retention import DAY_MS, HOUR_MS
 
@@ -40,6 +41,44 @@ def test_peak_is_the_highest_sum_over_nodes_in_one_round(store: Store) -> None:
         store.report(number, {1: Point(use=(other, 0, 0, other))}, "node 2")
     store.now_ms += 2 * HOUR_MS
     assert [step.point.use for step in store.series().steps] == [(7, 0, 0, 7)]
+
+
+def peaks_by_tier(store: Store) -> list[float | None]:
+    return [store.series(since_ms=START_MS - earlier_ms).peak_rate for earlier_ms in (0, DAY_MS, 7 * DAY_MS)]
+
+
+def test_peaks_sum_the_servers_of_a_round_even_if_one_is_late_and_last_in_every_tier(store: Store) -> None:
+    for source, count in (("a", 600), ("b", 400)):
+        for number in (1, 2, 3):
+            store.report(number, admitted(count // number), f"router {source}")
+            store.report(number, {1: Point(use=(count // number, 0, 0, 0))}, f"node {source}")
+    assert peaks_by_tier(store) == [100, 100, 100]
+    store.report(3 * DAY_MS // ROUND_MS, {})
+    assert (store.series().peak_rate, store.series().steps[0].point.use) == (100, (1000, 0, 0, 0))
+
+
+def test_peak_rate_of_a_round_that_two_writers_share_does_not_fall_in_a_longer_range(store: Store) -> None:
+    store.report(1, admitted(600))
+    store.restart()
+    store.report(1, admitted(400), "router b")
+    assert peaks_by_tier(store) == [100, 100, 100]
+
+
+def test_round_that_repeats_after_the_clock_was_set_back_does_not_double_the_use(store: Store) -> None:
+    for number in (1, 2, 1):
+        store.report(number, {1: Point(use=(5, 0, 0, 5))}, "node 1")
+    assert store.series().steps[0].point.use == (5, 0, 0, 5)
+
+
+@pytest.mark.parametrize("waited", [HISTORY_CONTENDED_MAX - 1, HISTORY_CONTENDED_MAX], ids=["at", "beyond the limit"])
+def test_short_waits_do_not_hide_a_polled_lock_in_any_tier(store: Store, waited: int) -> None:
+    for number in (1, 2):
+        store.report(
+            number, {1: Point(contended={"polled": (0, 0, 4000)} | {f"{n}": (1, 1, 0) for n in range(waited)})}
+        )
+    for since_ms in (START_MS, START_MS - 7 * DAY_MS):
+        contended = list(store.series(since_ms=since_ms).contended.values())
+        assert contended == [(2, 2, 0)] * (HISTORY_CONTENDED_MAX - 1) + [(0, 0, 8000)]
 
 
 @pytest.mark.parametrize(

@@ -97,7 +97,7 @@ class StatsPoint(Struct, frozen=True):
 
 
 class ContendedName(Struct, frozen=True):
-    """A lock and its sampled contention in a range."""
+    """A lock and its contention in a range."""
 
     name: str
     """The lock name."""
@@ -106,7 +106,7 @@ class ContendedName(Struct, frozen=True):
     waited_ms: int
     """The total time of those waits, in milliseconds."""
     busy: int
-    """The number of non-waiting acquires that failed because the lock was held."""
+    """The number of acquires that did not get the lock: those that found it busy, and waits that failed."""
 
 
 class HistoryGap(Struct, frozen=True):

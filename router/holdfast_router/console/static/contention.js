@@ -29,7 +29,7 @@ export function contendedTable(scope, found, { brief = false } = {}) {
     ["Waiting", "figure", ({ lock }) => h("span", { class: lock.waiters ? "warn" : null }, number(lock.waiters)), "waiters"],
     isSampled && ["Time waited", "figure", (one) => [elapsed(one.waited_ms), !brief && bar(one.waited_ms, longest, "warn")], "waited_ms"],
     isSampled && !brief && ["Waits", "figure", (one) => number(one.waits), "waits"],
-    isSampled && !brief && ["Failed attempts", "figure", (one) => number(one.busy), "busy"],
+    isSampled && !brief && ["Found busy", "figure", (one) => number(one.busy), "busy"],
     [brief ? "Owner" : "Holder", null, ({ lock }) => holder(lock, { brief })],
     ["Held for", "figure", ({ lock }) => heldFor(lock), "held_ms"],
   ].filter(Boolean);
@@ -56,7 +56,7 @@ export const contention = {
   view: (scope, found) => [
     search(scope, "contention"),
     contendedTable(scope, found),
-    found.locks && (note(found) || hint("Times, waits and failed attempts come from a sample of the last minute.")),
+    found.locks && (note(found) || hint("These figures come from a sample of the last minute. “Found busy” counts the acquires that did not wait.")),
     found.whole === false && hint(`Only the first ${number(found.looked_at)} locks were checked. Search by prefix to narrow the list.`),
     periodLink(scope, rangeOf(scope, "24h")),
   ],

@@ -17,7 +17,7 @@ function failureTable(caption, counts) {
 function quotaTable({ tenant, used, held_quota: held, recent, has_rates, chart }, range) {
   const [, waiters, sessions] = used ?? [];
   const amounts = { rate: has_rates ? summed(recent).admitted : null, held, waiters, sessions };
-  const peaks = chart?.total ? { ...chart.total.peak, rate: Math.max(...chart.rates.map((rates) => rates?.admitted ?? 0)) } : {};
+  const peaks = chart?.total ? { ...chart.total.peak, rate: chart.peak_rate } : {};
   const rows = Object.entries(QUOTAS).map(([name, label]) => {
     const [amount = null, peak = null, limit] = [amounts[name], peaks[name], tenant.quotas[name]];
     const figures = [amount, peak, limit].map((value) => (value === null ? "" : number(value)));
@@ -48,7 +48,7 @@ export const quotas = {
       chart && [rangeChoice(scope, "quotas", range), chartNotice(chart)],
       quotaTable(scope.activity, range),
       hint("Marks, such as offers and the windows of jobs, count as held locks here. A session counts once, however many groups it uses. " +
-        "Peaks come from samples and averages, so a short burst shows only in the refusals that it causes."),
+        "Peaks are measured every 10 seconds by default, so a shorter burst shows only in the refusals that it causes."),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];
   },

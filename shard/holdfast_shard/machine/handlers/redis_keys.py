@@ -80,7 +80,7 @@ class RedisKeys:
             return self._grant(lock, self._deadline(ttl), options)
         if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
             return (CHANGED, 0, 0, None)
-        lock_table.note_contention(lock, NO_WAIT)
+        lock_table.note_contention(tenant, slot, name, NO_WAIT)
         tenant.stats.note_failure(FOUND_BUSY)
         return (BUSY, 0, 0, self._view(lock))
 
@@ -125,8 +125,8 @@ class RedisKeys:
         refusal = name_error(name)
         if refusal is not None:
             return refusal
-        lock_table, stats = self._lock_table, tenant.stats
-        lock_table.retention.contention_bytes += stats.note_contention(lock_table.clock, slot, name, count * NO_WAIT)
+        stats = tenant.stats
+        self._lock_table.note_contention(tenant, slot, name, count * NO_WAIT)
         stats.note_failure(FOUND_BUSY, NO_WAIT, count)
         stats.writes += count - 1  # The dispatcher counts this operation as one.
         return DONE

@@ -68,14 +68,16 @@ WAIT_GRANTED: Final = -1
 
 
 class Witness(Protocol):
-    """A listener that is told of losses and of slow or failed waits. It is not part of the state and must not change
-    it."""
+    """A listener that is told of losses and waits. It is not part of the state and must not change it."""
 
     def on_hold_end(self, tenant: int, ended: EndedHold) -> None:
         """Handle the end of a hold that was not released."""
 
     def on_wait_end(self, table: LockTable, waiter: Waiter, lock: Lock, outcome: int) -> None:
         """Handle a waiter that is about to leave its queue. For a granted claim, ``lock`` is the claimed lock."""
+
+    def on_contention(self, tenant: int, name: str, waited_ms: int) -> None:
+        """Handle a wait that has ended, or with a multiple of ``NO_WAIT`` as many tries that found the lock busy."""
 
 
 class LockTable(LeaseTable):
@@ -577,7 +579,7 @@ class LockTable(LeaseTable):
             lock.queue = None
             del lock.tenant.awaited_locks[lock]
         if lock.slot != CLAIM_POOL_SLOT:
-            self.note_contention(lock, self.clock - waiter.requested_at)
+            self.note_contention(lock.tenant, lock.slot, lock.name, self.clock - waiter.requested_at)
             if waiter.arrival:
                 lock.tenant.tree.stop_waiting(waiter.arrival)
                 self._leave_tree(lock, waiter.arrival, waiter.mode)
@@ -590,9 +592,10 @@ class LockTable(LeaseTable):
         lock.tenant.rows_processed += 1
         lease.detach(waiter)
 
-    def note_contention(self, lock: Lock, waited_ms: int) -> None:
-        account = lock.tenant.stats
-        self.retention.contention_bytes += account.note_contention(self.clock, lock.slot, lock.name, waited_ms)
+    def note_contention(self, tenant: Tenant, slot: int, name: str, waited_ms: int) -> None:
+        self.retention.contention_bytes += tenant.stats.note_contention(self.clock, slot, name, waited_ms)
+        if self.witness is not None:
+            self.witness.on_contention(tenant.number, name, waited_ms)
 
     def note_failed_wait(self, waiter: Waiter, reason: int) -> None:
         """Count a wait that ends without a grant. Once its time is over, it is a timeout whatever removes it.

@@ -1,4 +1,4 @@
-"""Turns the losses and the slow or failed waits in a leader's terms into records. They are not replicated state."""
+"""Counts the contention in a leader's terms, and records their losses and slow or failed waits. None is replicated."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol import records
 from holdfast_common.protocol.frames import Reason, encode, is_loss
-from holdfast_common.protocol.history import Record, RecordKind
+from holdfast_common.protocol.history import Contention, Record, RecordKind, top_contended
 from holdfast_common.protocol.limits import SLOW_MS
 from holdfast_common.protocol.records import AdoptWait, Attributes, Incident, Party, StoredSpan, StoredTrace
 from holdfast_common.servers.history import Outbox, trace_reserve
 from holdfast_shard.machine.table.account import (
     FOUND_BUSY,
     LEASE_ENDED,
+    NO_WAIT,
     TIMEOUT,
     WAIT_CANCELLED,
     WAIT_REFUSED,
@@ -35,6 +36,8 @@ WAITS_KEPT_MS: Final = 5000
 """The time for which a router can at least adopt a wait."""
 SAMPLED_WAITS_MAX: Final = 16_384
 """The number of announced waits that a node remembers. Routers never adopt those that are granted quickly."""
+COUNTED_NAMES_MAX: Final = 128
+"""The number of a tenant's contended names in one round, beyond which the node forgets the less contended half."""
 _DELEGATED: Final = "an agent held the lock, which may have been idle"
 
 log = logging.getLogger("holdfast.node")
@@ -58,6 +61,17 @@ class Notes:
         self._sampled: OrderedDict[str, None] = OrderedDict()
         """The trace ids of the waits that routers have announced, oldest first."""
         self._generation_ms = 0
+        self.contended: dict[int, dict[str, Contention]] = {}
+        """The contention in this round, by tenant and name."""
+
+    def count_contention(self, tenant: int, name: str, waits: int, waited_ms: int, failed: int) -> None:
+        locks = self.contended.get(tenant)
+        if locks is None:
+            locks = self.contended[tenant] = {}
+        before = locks.get(name, (0, 0, 0))
+        locks[name] = before[0] + waits, before[1] + waited_ms, before[2] + failed
+        if len(locks) > COUNTED_NAMES_MAX:
+            self.contended[tenant] = top_contended(locks, COUNTED_NAMES_MAX // 2)
 
     def forget_old_waits(self, now_ms: int) -> None:
         if abs(now_ms - self._generation_ms) >= WAITS_KEPT_MS:
@@ -74,6 +88,8 @@ class Notes:
 
     def note_wait(self, group: int, table: LockTable, waiter: Waiter, lock: Lock, outcome: int) -> None:
         tenant, waited_ms = lock.tenant.number, table.clock - waiter.requested_at
+        if outcome != WAIT_GRANTED and lock.slot != CLAIM_POOL_SLOT:
+            self.count_contention(tenant, lock.name, 0, 0, 1)
         if not _is_notable(waiter, waited_ms, outcome):
             return
         # A caller that enforces its own deadline cancels the wait.
@@ -132,6 +148,12 @@ class GroupWitness:
             self._notes.note_loss(self._group, tenant, ended)
         except Exception:
             log.exception("cannot add a record to the history", extra={"group": self._group})
+
+    def on_contention(self, tenant: int, name: str, waited_ms: int) -> None:
+        if waited_ms > NO_WAIT:
+            self._notes.count_contention(tenant, name, 1, waited_ms, 0)
+        else:
+            self._notes.count_contention(tenant, name, 0, 0, waited_ms // NO_WAIT)
 
     def on_wait_end(self, table: LockTable, waiter: Waiter, lock: Lock, outcome: int) -> None:
         try:

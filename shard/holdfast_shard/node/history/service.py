@@ -43,8 +43,8 @@ class NodeHistory:
         self._meta_replicas = meta_replicas
         self._round_ms = environment.history_round_ms
         self.outbox = Outbox(f"node {node}", clocks.current_ms)
-        self._source = NodeSource(engine.services, totals, self.outbox)
         self._notes = Notes(node, self.outbox)
+        self._source = NodeSource(engine.services, totals, self.outbox, self._notes.contended)
         totals.new_witness = partial(GroupWitness, self._notes)
         self._recorder = environment.new_recorder(self._context) if environment.new_recorder else None
         self.watch = RecorderWatch(self._recorder, lambda: META_GROUP in engine.services) if self._recorder else None
