@@ -57,7 +57,7 @@ class TraceArchive:
     def now_ms(self) -> int:
         return self._reporter.outbox.now_ms()
 
-    def store(self, trace: Trace, shift_ms: int = 0) -> None:
+    def store(self, trace: Trace) -> None:
         start_ns = min(span.start_ns for span in trace.spans)
         took_ms = (max(span.end_ns for span in trace.spans) - start_ns) / 1e6
         is_notable = took_ms >= SLOW_MS or any(_has_failed(span) for span in trace.spans)
@@ -66,8 +66,10 @@ class TraceArchive:
         if self.is_active and outbox.admit(trace.tenant, kind, reserve):
             names = [str(span.attributes[LOCK_NAME]) for span in trace.spans if LOCK_NAME in span.attributes]
             prefix = commonprefix(names)  # noqa: RUF071 - API keys compare names by characters
-            body = encode(_stored(trace, self._router(), shift_ms * 10**6))
-            outbox.add_record(Record(kind, trace.tenant, start_ns // 10**6 + shift_ms, body, prefix, trace.trace_id))
+            body = encode(_stored(trace, self._router()))
+            outbox.add_record(
+                Record(kind, trace.tenant, start_ns // 10**6 + trace.shift_ms, body, prefix, trace.trace_id)
+            )
 
     async def adopt_wait(self, trace: Trace, ticket: Ticket, *, has_ended: bool) -> Attributes:
         body = encode(AdoptWait(derive_trace_id(trace.tenant, *ticket), trace.trace_id, has_ended))
@@ -88,7 +90,8 @@ def _has_failed(span: Span) -> bool:
     return bool(span.error) or span.attributes.get("holdfast.outcome") == "timed_out"
 
 
-def _stored(trace: Trace, router: RouterRecord, shift_ns: int) -> StoredTrace:
+def _stored(trace: Trace, router: RouterRecord) -> StoredTrace:
+    shift_ns = trace.shift_ms * 10**6
     spans = [
         StoredSpan(
             span.span_id, span.parent_id, span.name, span.start_ns + shift_ns, span.end_ns + shift_ns,

@@ -25,6 +25,8 @@ class Trace(msgspec.Struct, eq=False):
     request_id: str = ""
     contended: bool = False
     """Whether the request waited in the queue of a lock."""
+    shift_ms: int = 0
+    """The cluster's time minus that of the spans, by which the history moves them."""
 
     @property
     def trace_id(self) -> str:
@@ -41,8 +43,8 @@ class Archive(Protocol):
     def now_ms(self) -> int:
         """Return the cluster's Unix time."""
 
-    def store(self, trace: Trace, shift_ms: int = 0) -> None:
-        """Keep a trace whose spans have all ended, if its tenant has room. ``shift_ms`` is added to their times."""
+    def store(self, trace: Trace) -> None:
+        """Keep a trace whose spans have all ended, if its tenant has room."""
 
     async def adopt_wait(self, trace: Trace, ticket: Ticket, *, has_ended: bool) -> Attributes:
         """Make the leader drop its own trace of a wait that has ended, and return the attributes that it had.

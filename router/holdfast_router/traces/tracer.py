@@ -179,7 +179,8 @@ class Tracer:
                 hop.end_ns = span.end_ns  # The hop may end slightly later, but the router cannot know that.
         if self.archive is not None and all(each.end_ns for each in trace.spans):
             # Spans have this machine's time, which may be wrong. Rounding leaves those of a right clock as they are.
-            self.archive.store(trace, round(self.archive.now_ms() - time_ns() // 10**6, -3))
+            trace.shift_ms = round(self.archive.now_ms() - time_ns() // 10**6, -3)
+            self.archive.store(trace)
         if self._export is not None:
             self._export([span])
 
