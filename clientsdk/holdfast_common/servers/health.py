@@ -149,7 +149,7 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
 def describe_recorder(node: int, recorder: RecorderStatus) -> str:
     """Return what is wrong with a node's copy of the history, or an empty string."""
     if recorder.state == "stopped":
-        return f"node {node} keeps no history, because its recorder has stopped: {recorder.why}"
+        return f"the history recorder of node {node} has stopped: {recorder.why}"
     if recorder.state == "incomplete":
         return f"node {node} has only {recorder.percent} % of the history: {recorder.why}"
     if recorder.state == "copying":

@@ -182,7 +182,7 @@ async def test_stalled_and_hung_recorders_are_reported_and_not_awaited(new_clust
         [],
         [
             "node 2 has only 0 % of the history: the rest is not being copied, which needs a router",
-            "node 3 keeps no history, because its recorder has stopped: it does not respond",
+            "the history recorder of node 3 has stopped: it does not respond",
         ],
     )
     cluster.copy_rows(1, 2)
