@@ -17,6 +17,7 @@ from selenium.webdriver.common.keys import Keys
 import holdfast
 import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
+from holdfast_common.protocol.history import LOW_DISK
 from holdfast_router.console.health import Health
 from tests.support.history import WITH_HISTORY
 from tests.support.large_status import GROUPS, large_status, leader_of, voters_of
@@ -317,4 +318,21 @@ def test_cluster_page_has_one_column_for_each_machine_of_a_large_cluster(
         assert cells["10.0.0.3"] == "Node 6 down"
         assert browser.texts("thead .bad") == ["1 of 13 down"]
         assert column(browser, "Servers", "Server")[:2] == ["Node 1", "Node 4"]
+        check_accessible(browser)
+
+
+def test_cluster_page_shows_recorders_that_have_stopped_or_are_incomplete(
+    served: Served, browser: Browser, visitor: Visitor
+) -> None:
+    visitor.sign_in(served.cluster.operator_key)
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("cluster")
+    browser.until(lambda: column(browser, "Servers", "History")[0] == "complete")
+    page = visitor.get("/console/cluster").json()
+    page["nodes"][0]["recorder"] = {"state": "stopped", "percent": 0, "why": LOW_DISK}
+    page["nodes"][1]["recorder"] = {"state": "copying", "percent": 42, "why": ""}
+    with browser.answering("/console/cluster", page | Health().check(page | {"router": page["routers"][0]}, 0)):
+        browser.hurry()
+        browser.one("main .warn li", "The history recorder of node 1 has stopped")
+        assert column(browser, "Servers", "History")[:2] == ["stopped", "copying, 42 %"]
         check_accessible(browser)
