@@ -32,7 +32,8 @@ It corresponds to about 20,000 held locks, which take the collector about 10 ms 
 """
 
 UNFROZEN_MAX: Final = 15_000
-"""The number of objects above which a server with a large state freezes them. A held lock has three."""
+"""The number of objects above which a server with a large state freezes them. A held lock has three, unless the
+node is compiled."""
 TURNOVER_CHECK_S: Final = 0.5
 BUSY_CHECK_S: Final = 0.05
 """The intervals at which such a server counts those objects while their number is steady, and while it is not."""

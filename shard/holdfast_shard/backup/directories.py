@@ -310,7 +310,7 @@ class Survivors:
                         # The entry may have changed the machine before it raised, so that state is discarded.
                         self._avoid_entry(group, log, failure)
                         groups = groups - {group}
-                    # Only one group is in memory at a time. Its rows have cycles, and are in the youngest generation.
+                    # Only one group is in memory at a time. A cycle around it would be in the youngest generation.
                     del machine
                     gc.collect(0)
         return groups

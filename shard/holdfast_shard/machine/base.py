@@ -75,7 +75,8 @@ def parse_entry(payload: bytes) -> Entry | None:
     it."""
     if len(payload) < _HEAD_BYTES:
         return None
-    version, term, elapsed_ms, count = _HEAD.unpack_from(payload)
+    head: tuple[int, int, int, int] = _HEAD.unpack_from(payload)  # Compiled code is slow with untyped integers.
+    version, term, elapsed_ms, count = head
     if version > CONTROL_VERSION:
         raise NewerRelease(
             f"an entry has version {version}, but this release supports versions up to {CONTROL_VERSION}"
@@ -87,7 +88,7 @@ def parse_entry(payload: bytes) -> Entry | None:
     for _ in range(count):
         if offset + 4 > len(payload):
             return None
-        (length,) = _LENGTH.unpack_from(payload, offset)
+        length: int = _LENGTH.unpack_from(payload, offset)[0]
         offset += 4
         if offset + length > len(payload):
             return None
@@ -144,8 +145,8 @@ class BaseMachine(ABC):
         self.on_term: Callable[[int], None] | None = None
         """A callback that runs before the first entry of each term is applied. It must not change the machine."""
         self.on_discard: Callable[[Iterator[None]], None] | None = None
-        """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
-        collector must free that state."""
+        """A callback that receives the steps which free a replaced or partly loaded state. Without it, that state
+        is freed at once."""
 
     # Methods that each machine implements.
 

@@ -31,6 +31,7 @@ pytestmark = pytest.mark.timeout(1800)
 ALIKE = (
     *(f"tests/shard/machine/handlers/test_{name}.py" for name in ("exactly_once", "by_token_and_session")),
     "tests/shard/machine/snapshots/test_restore.py",
+    "tests/shard/machine/table/test_dismantling.py",
     *(f"tests/shard/raft/test_{name}.py" for name in ("host", "replication", "random_schedules")),
     "tests/shard/raft/test_journal.py::test_large_segments_are_copied_forward_incrementally",
     "tests/shard/machine/test_meta.py",

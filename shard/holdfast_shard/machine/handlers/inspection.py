@@ -244,12 +244,12 @@ class Inspection:
         )  # fmt: skip
 
     def _read_history(self, tenant: Tenant, name: str, options: Options, budget: ReadBudget) -> list[PastHold]:
-        ended, now = tenant.stats.ended_holds(), self._lock_table.wall_ms()
-        latest = sorted((row for row in ended if row[0] == name), reverse=True)[: _page_size(options)]
+        ended, now = tenant.stats.ended_holds(name), self._lock_table.wall_ms()
+        latest = sorted(ended, reverse=True)[: _page_size(options)]
         holds = [PastHold(*row[1:7], max(now - row[7], 0), *row[8:]) for row in latest]
         for hold in holds:
             hold.caller, _, hold.process = hold.caller.partition(PROCESS_SEPARATOR)
-        budget.rows_left -= len(holds) + len(ended) // SLOTS_PER_ROW
+        budget.rows_left -= len(holds) + sum(map(len, tenant.stats.history.values())) // SLOTS_PER_ROW
         budget.bytes_left -= sum(_estimate_size(hold) + len(hold.text) for hold in holds)
         return holds
 

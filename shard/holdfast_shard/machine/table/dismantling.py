@@ -1,28 +1,29 @@
 """Frees a lock table that is no longer used, in small steps and without the garbage collector.
 
-Rows refer to each other in cycles, and a node freezes them (``tune_collector``). A table that is merely dropped
-would therefore stay in memory until the node exits.
+Rows refer to each other in cycles that the collector does not see: compiled rows are not tracked (``Timed``), and a
+node freezes all others (``tune_collector``). A node runs the steps between its other work. Any other table runs them
+at once when it is dropped.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import TYPE_CHECKING
 
 from holdfast_shard.machine.move_records import MoveState
 
-from .lock_table import LockTable
 from .rows import Client, Hold, Lock, Session, Tenant, Waiter
 from .sorted_keys import KeyOrder
 from .timers import NEVER
 
-TIMERS_PER_STEP: Final = 256
+if TYPE_CHECKING:
+    from .lock_table import LockTable
 
 
 def dismantle(lock_table: LockTable) -> Iterator[None]:
     """Break all cycles among the table's rows, and yield after each piece of work. This makes the table unusable."""
     for tenant in lock_table.tenants.values():
-        while tenant.timers.pop_due(NEVER, TIMERS_PER_STEP):
+        while tenant.timers.drop_bucket():
             yield
         for index in (
             tenant.delegated_holds,

@@ -11,6 +11,7 @@ is deleted and has no other rows.
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from itertools import islice
 from typing import Final, Protocol
@@ -35,6 +36,7 @@ from holdfast_shard.machine.records import NEVER_RESTORED, Job, Restored
 from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account, EndedHold
 from .attempts import Attempt
+from .dismantling import dismantle
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, TIMED_OUT, LeaseTable
 from .rows import (
     CACHE,
@@ -109,6 +111,12 @@ class LockTable(LeaseTable):
         descendants has ended."""
         self.descendant_scans: dict[tuple[int, int, str], ArrivalRange] = {}
         """The (tenant, slot, name) of tree locks that ended while other requests were waiting for their descendants."""
+
+    def __del__(self) -> None:
+        """Free the rows of a dropped table, which the garbage collector cannot do. No row refers to its table."""
+        if self.tenants and not sys.is_finalizing():
+            for _ in dismantle(self):
+                pass
 
     def wall_ms(self) -> int:
         """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
@@ -367,7 +375,7 @@ class LockTable(LeaseTable):
         if self.snapshot_observer is not None:
             self.before_lock_change(lock)
             self.before_lease_change(lease)
-        if hold.request_id:
+        if len(hold.request_id):
             lock.forget_request(hold)
             if hold in self.attempts:
                 self.set_attempts(hold, [])
@@ -419,9 +427,7 @@ class LockTable(LeaseTable):
             without_loss = RunOutcome.SKIPPED if reason == CANCELLED else RunOutcome.UNKNOWN
             self.end_run(hold, int(RunOutcome.LOST if is_loss(reason) else without_loss))
         waited_ms = hold.granted_at - hold.requested_at if hold.grant_kind else 0
-        metadata = hold.metadata or lease.metadata
-        if metadata and self.level < HARDENED_LEVEL:
-            metadata = b""
+        metadata = b"" if self.level < HARDENED_LEVEL else hold.metadata if len(hold.metadata) else lease.metadata
         ended = (
             hold.lock.name, hold.token, hold.mode, lease.client.number, hold.caller, waited_ms,
             self.clock - hold.granted_at,
