@@ -146,7 +146,7 @@ class Acquire:
         # Fetch the row again, because freeing expired holds may have removed it. A rejected request must not leave an
         # empty row behind.
         lock = lock_table.ensure_lock(client.tenant, slot, name)
-        if lock_table.paused and client.tenant.number in lock_table.paused:
+        if len(lock_table.paused) and client.tenant.number in lock_table.paused:
             paused_answer = self._check_growth(lock, session, options)
             if paused_answer is not None:
                 lock_table.drop_if_free(lock)

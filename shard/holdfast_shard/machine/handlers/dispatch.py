@@ -29,6 +29,7 @@ from holdfast_common.protocol.levels import (
     DELEGATING_LEVEL,
     DISTRIBUTED_LEVEL,
     HARDENED_LEVEL,
+    NEWEST,
     OLDEST,
     REPORTING_LEVEL,
     REVOKING_LEVEL,
@@ -94,6 +95,7 @@ _MIN_LEVEL_BY_KIND: Final = {
     _POLLED: REPORTING_LEVEL,
 }
 """The kinds of write that a client may send, each with the level that introduced it."""
+_NO_LEVEL: Final = NEWEST + 1
 KINDS_WITH_NAME: Final = frozenset(
     (_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH, _CREATE, _UPDATE,
      _POLLED)
@@ -152,8 +154,8 @@ class Dispatcher:
         if lock_table.snapshot_observer is not None:
             lock_table.before_client_change(client)
         client.last_active = lock_table.clock
-        if batch.watermark > client.watermark:
-            _raise_watermark(client, batch.watermark)
+        if (watermark := batch.watermark) > client.watermark:
+            _raise_watermark(client, watermark)
         caller = stamped.caller if isinstance(stamped, StampedWithCaller) else ""
         if caller != client.sender:
             note_sender(client, caller)
@@ -163,23 +165,28 @@ class Dispatcher:
         if not lock_table.serves(client.tenant.number):
             owned, owner_kinds = _NO_SLOTS, _KINDS_NEEDING_SHARE
         is_restricted = lock_table.closed_ms() > 0 or lock_table.moves.pause.until > lock_table.clock
-        stored_answers, watermark = client.answers, client.watermark
+        stored_answers: dict[Any, Any] = client.answers
+        watermark = client.watermark
         seq_limit = watermark + ANSWERS_PER_CLIENT_MAX
         kinds, all_options, level = batch.kinds, batch.options, lock_table.level
         names, leases, token_column, ttls, waits = batch.names, batch.leases, batch.tokens, batch.ttls, batch.waits
-        statuses: list[int] = []
-        tokens: list[int] = []
-        deadlines: list[int] = []
+        statuses: list[Any] = []
+        tokens: list[Any] = []
+        deadlines: list[Any] = []
         details: dict[int, Any] = {}
-        for index, seq in enumerate(batch.seqs):
-            answer: Answer
-            if seq in stored_answers:
-                answer = stored_answers[seq]
+        # With the type Any, compiled code passes these objects on instead of creating equal ones.
+        keys: list[Any] = batch.seqs
+        answer: Any
+        for index, key in enumerate(keys):
+            seq: int = key
+            is_new = False
+            if key in stored_answers:
+                answer = stored_answers[key]
             elif not watermark <= seq < seq_limit:
                 answer = refused(Status.STALE if seq < watermark else Status.TOO_FAR)
             else:
                 kind, slot = kinds[index], slots[2 * index] | slots[2 * index + 1] << 8
-                if kind not in _MIN_LEVEL_BY_KIND or level < _MIN_LEVEL_BY_KIND[kind]:
+                if level < _MIN_LEVEL_BY_KIND.get(kind, _NO_LEVEL):
                     answer = invalid(f"kind {kind} is no operation of a client")
                 elif (slot >= SLOTS or not owned[slot]) and kind in owner_kinds:
                     answer = self._refuse_unowned_slot(client, seq)
@@ -202,17 +209,20 @@ class Dispatcher:
                         )
                     else:
                         answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
-                    stored_answers[seq] = answer
+                    stored_answers[key] = answer
                     applied += 1
-                    if answer[0] != OK:
-                        client.tenant.stats.note_status(answer[0])
-            statuses.append(answer[0])
-            tokens.append(answer[1])
-            deadlines.append(answer[2])
-            if answer[3] is not None:
-                details[index] = answer[3]
+                    is_new = True
+            fields: tuple[Any, ...] = answer
+            status: int = fields[0]
+            if status != OK and is_new:
+                client.tenant.stats.note_status(status)
+            statuses.append(fields[0])
+            tokens.append(fields[1])
+            deadlines.append(fields[2])
+            if fields[3] is not None:
+                details[index] = fields[3]
         client.tenant.stats.writes += applied
-        if self._postponed_names:
+        if len(self._postponed_names):
             self._postponed_names.clear()
         return Answers(bytes(statuses), tokens, deadlines, details)
 
@@ -361,11 +371,12 @@ class Dispatcher:
 
 
 def _raise_watermark(client: Client, watermark: int) -> None:
-    answers = client.answers
+    answers: dict[Any, Any] = client.answers
     if watermark - client.watermark <= len(answers):
         for seq in range(client.watermark, watermark):
-            if seq in answers:  # faster than pop(), which compiled code looks up by name
-                del answers[seq]
+            key: Any = seq  # Compiled code creates this object once.
+            if key in answers:  # faster than pop(), which compiled code looks up by name
+                del answers[key]  # noqa: RUF051
     else:
         client.answers = {seq: answer for seq, answer in answers.items() if seq >= watermark}
     client.watermark = watermark

@@ -114,7 +114,8 @@ class RowTable(ClientTable):
 
     def is_claimable(self, lock: Lock) -> bool:
         """Return whether the lock name has an offer, or a claim is waiting for it."""
-        return lock.name in lock.tenant.claim_pools_by_name or lock.mark(OFFER) is not None
+        pools = lock.tenant.claim_pools_by_name
+        return (len(pools) > 0 and lock.name in pools) or lock.mark(OFFER) is not None
 
     def drop_if_free(self, lock: Lock) -> None:
         """Remove the row if the lock is free and has no marks."""
