@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from holdfast_common.protocol.frames import SDK_HELD, encode
 from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL, REVOKING_LEVEL
@@ -21,6 +21,12 @@ from holdfast_shard.machine.table.rows import (
 
 Fields = tuple[Any, ...]
 """The fields of a row as a plain tuple, which has the same encoding as the row's struct."""
+
+_UP_TO_REQUEST_ID: Final = 13
+_UP_TO_ORIGIN: Final = 16
+_UP_TO_RECALL_DEADLINE: Final = 18
+_UP_TO_RENEWER: Final = 19
+"""The lengths of a hold's row below level 4."""
 
 
 def client_row(client: Client, answers: list[tuple[int, Answer]]) -> Fields:
@@ -46,7 +52,7 @@ def session_row(lease: Session, level: int) -> Fields:
 def lock_row(lock: Lock, level: int, attempts: dict[Hold, list[Attempt]]) -> Fields:
     """Return the fields of a :class:`LockRow`. Tuples are used because holds and waiters dominate a snapshot and have
     fewer fields at level 1."""
-    row = (
+    row: Fields = (
         lock.tenant.number,
         lock.name,
         lock.capacity,
@@ -71,26 +77,27 @@ def _lease_row(lease: Lease) -> Fields:
 
 def _hold_row(hold: Hold, level: int, attempts: list[Attempt] | None) -> Fields:
     """Return the fields of a :class:`HoldRow` that the snapshot format of this level has."""
-    revocation = hold.revocation
+    revocation, lease = hold.revocation, hold.lease
+    origin = lease.original_acquires.get(hold.token) if isinstance(lease, Session) else None
+    last_token, recall_deadline = (hold.last_token, hold.recall_deadline) if isinstance(hold, DelegatedHold) else (0, 0)
     row: Fields = (
-        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.granted_at, hold.requested_at,
-        hold.acquire_count,
-        hold.metadata, hold.lock_delay, hold.grant_kind,
+        _lease_row(lease), hold.seq, hold.token, hold.mode, hold.permits, hold.granted_at, hold.requested_at,
+        hold.acquire_count, hold.metadata, hold.lock_delay, hold.grant_kind,
         (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request_id,
+        hold.flags & SDK_HELD != 0, hold.flags & SEEN_BY_RETRY != 0, origin,
+        last_token, recall_deadline,
+        hold.renewer,
+        hold.caller, hold.arrival, hold.needs_quota,
     )  # fmt: skip
-    if level < REVOKING_LEVEL:
-        return row
-    origin = hold.lease.original_acquires.get(hold.token) if isinstance(hold.lease, Session) else None
-    row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & SEEN_BY_RETRY), origin)
     if level >= COORDINATING_LEVEL:
-        delegation = (hold.last_token, hold.recall_deadline) if isinstance(hold, DelegatedHold) else (0, 0)
-        row = (*row, *delegation, hold.renewer, hold.caller, hold.arrival, hold.needs_quota)
         if attempts:
             return (*row, hold.key_type, encode(attempts))
         return (*row, hold.key_type) if hold.key_type else row
+    if level < REVOKING_LEVEL:
+        return row[:_UP_TO_REQUEST_ID]
     if isinstance(hold, DelegatedHold):
-        return (*row, hold.last_token, hold.recall_deadline)
-    return (*row, 0, 0, hold.renewer) if hold.renewer is not None else row
+        return row[:_UP_TO_RECALL_DEADLINE]
+    return row[: _UP_TO_ORIGIN if hold.renewer is None else _UP_TO_RENEWER]
 
 
 def _waiter_row(waiter: Waiter, level: int) -> Fields:

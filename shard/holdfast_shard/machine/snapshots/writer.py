@@ -33,6 +33,7 @@ from holdfast_shard.machine.table.rows import (
     Waiter,
 )
 
+from .closing import closing_with
 from .format import (
     CLIENTS,
     GLOBALS,
@@ -42,7 +43,6 @@ from .format import (
     REQUEST_IDS,
     SESSIONS,
     UNFREED,
-    Row,
     UnfreedRow,
 )
 from .row_encoder import Fields, client_row, lock_row, session_row
@@ -64,11 +64,11 @@ class _ChunkEncoder:
 
     def __init__(self) -> None:
         self.ready: deque[bytes] = deque()
-        self._chunk_key = (GLOBALS, 0)
-        self._rows: list[msgspec.Raw] = []
+        self._chunk_key: tuple[int, int] = (GLOBALS, 0)
+        self._rows: list[object] = []
         self._size = self._count = 0
 
-    def add(self, kind: int, number: int, row: Row | Fields | None, count: int = 1) -> None:
+    def add(self, kind: int, number: int, row: object, count: int = 1) -> None:
         """Add a row that took ``count`` units of work. ``row`` is None if that work found nothing to write."""
         if self._chunk_key != (kind, number):
             self.flush()
@@ -191,21 +191,24 @@ class Export:
         return rows
 
     def __iter__(self) -> Iterator[bytes]:
+        return closing_with(self._write(), self._end)
+
+    def _write(self) -> Iterator[bytes]:
         chunks = self._chunks
-        try:
-            yield from chunks.take()
-            for _ in chain(self._write_pending_frees(), self._write_clients(), self._write_locks()):
-                if chunks.ready:
-                    yield from chunks.take()
-            chunks.flush()
-            yield from chunks.take()
-            for tenant, ended in self._history:
-                yield encode((HISTORY, tenant, ended))
-            for tenant, records in self._request_ids:
-                yield encode((REQUEST_IDS, tenant, records))
-        finally:
-            if self._lock_table.snapshot_observer is self:
-                self._lock_table.snapshot_observer = None
+        yield from chunks.take()
+        for _ in chain(self._write_pending_frees(), self._write_clients(), self._write_locks()):
+            if chunks.ready:
+                yield from chunks.take()
+        chunks.flush()
+        yield from chunks.take()
+        for tenant, ended in self._history:
+            yield encode((HISTORY, tenant, ended))
+        for tenant, records in self._request_ids:
+            yield encode((REQUEST_IDS, tenant, records))
+
+    def _end(self) -> None:
+        if self._lock_table.snapshot_observer is self:
+            self._lock_table.snapshot_observer = None
 
     # These generators yield at least whenever a chunk is ready, so that entries can be applied in between.
 
