@@ -22,7 +22,7 @@ PROCESSES = 4
 PRESSURE = 16
 PRESSURE_BYTES = 1000
 """The metadata size of the locks that are cycled to fill the log until a full snapshot is due."""
-SNAPSHOT_S_MAX = 120.0
+SNAPSHOT_S_MAX = 240.0
 QUIET_S = 5.0
 
 _SNAPSHOT = re.compile(r"snapshot-(\d+)-([0-9a-f]{16})\.snap")

@@ -37,11 +37,17 @@ REPLACES: Final = (
 
 CHUNKS_PER_STEP: Final = 16
 """The number of snapshot chunks to write per step when there is no stopwatch to limit the step by time."""
-LOG_OVERRUN_FACTOR: Final = 4
-"""The factor by which the log may exceed its size limit while the current snapshot is being sent to a follower.
+LOG_PER_SNAPSHOT: Final = 2
+"""The log growth that triggers a snapshot, as a multiple of the previous snapshot's size.
 
-The next snapshot is postponed until then, so that the transfer can finish. The same factor bounds the log while a slow
-disk postpones a snapshot, and the entries that a leader keeps for followers that are catching up.
+A higher value spends less CPU time on snapshots, but a restart applies this much log again.
+"""
+LOG_OVERRUN_FACTOR: Final = 4
+"""The most that the log may grow while the current snapshot is being sent to a follower, as a multiple of that
+snapshot's size or of `snapshot_log_bytes`.
+
+The next snapshot is postponed until then, so that the transfer can finish. The same bound applies while a slow disk
+postpones a snapshot, and to the entries that a leader keeps for followers that are catching up.
 """
 
 
@@ -153,22 +159,25 @@ class Compaction:
 
     def start_if_due(self) -> SnapshotJob | None:
         """Start and return a snapshot job if the log since the last snapshot exceeds its size limit."""
-        if self.is_writing:
+        if self._growth_bytes() <= max(self._config.snapshot_log_bytes, LOG_PER_SNAPSHOT * self._snapshot_bytes()):
             return None
-        if self._growth_bytes() <= self._limit_bytes() or (self.snapshot_transfer.sending and not self.is_overrun):
+        if self.is_writing or (self.snapshot_transfer.sending and not self.is_overrun):
             return None
         return self.begin()
 
     @property
     def is_overrun(self) -> bool:
         """Whether the log has grown so much that nothing may postpone the next snapshot."""
-        return self._growth_bytes() > self._limit_bytes() * LOG_OVERRUN_FACTOR
+        return self._growth_bytes() > self._overrun_bytes()
 
     def _growth_bytes(self) -> int:
         return self._replica.log.size_bytes - self._size_at_snapshot
 
-    def _limit_bytes(self) -> int:
-        return max(self._config.snapshot_log_bytes, self.snapshot.size if self.snapshot else 0)
+    def _snapshot_bytes(self) -> int:
+        return self.snapshot.size if self.snapshot else 0
+
+    def _overrun_bytes(self) -> int:
+        return LOG_OVERRUN_FACTOR * max(self._config.snapshot_log_bytes, self._snapshot_bytes())
 
     def prepare(self, index: int) -> bool:
         """Return whether the newest snapshot includes the entry at `index`. If not, start one as soon as possible."""
@@ -221,7 +230,7 @@ class Compaction:
         positions = [position for position in self.catch_up_indexes() if position < index]
         if not positions:
             return index
-        lowest = self._replica.log.tail_start(index, LOG_OVERRUN_FACTOR * self._limit_bytes())
+        lowest = self._replica.log.tail_start(index, self._overrun_bytes())
         return min([index, *(position for position in positions if position >= lowest)])
 
     def close(self) -> None:

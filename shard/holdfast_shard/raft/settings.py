@@ -39,7 +39,7 @@ class ReplicaConfig:
     log_memory_bytes: int = 16 << 20
     """The memory that the durable entries of all replicas on a node share. Older entries are read from the journal."""
     snapshot_log_bytes: int = 64 << 20
-    """The log growth that triggers a snapshot. The growth must also exceed the size of the previous snapshot."""
+    """The log growth that triggers a snapshot. The growth must also exceed twice the previous snapshot's size."""
     segment_bytes: int = SEGMENT_BYTES
     """The size at which the journal starts a new segment file."""
     snapshot_chunk_bytes: int = 256 << 10

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from holdfast_shard.raft import LogDamaged, MultiRaftHost, ReplicaConfig
-from holdfast_shard.raft.compaction import CHUNKS_PER_STEP
+from holdfast_shard.raft.compaction import CHUNKS_PER_STEP, LOG_OVERRUN_FACTOR, LOG_PER_SNAPSHOT
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.log import Log
 from holdfast_shard.raft.messages import Append, decode
@@ -69,6 +69,21 @@ def test_compaction_bounds_log_memory_under_load() -> None:
     assert node.host.replicas[1].applied_index == snapshot.index
     cluster.settle()
     assert len(cluster.machine(1).payloads()) == 300
+
+
+def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None:
+    cluster = Cluster(1, config=ReplicaConfig(snapshot_log_bytes=10_000))
+    host = cluster.elect().host
+    log, compaction = host.replicas[1].log, host.replicas[1].compaction
+    while compaction.snapshot is None or compaction.snapshot.size < 10_000:
+        cluster.put(bytes(1000))
+    snapshot, cluster.snapshot_jobs = compaction.snapshot, False
+    while not host.take_snapshot_jobs():
+        cluster.put(bytes(1000))
+    assert 0 < log.bytes_after(snapshot.index) - LOG_PER_SNAPSHOT * snapshot.size < 2000
+    while not compaction.is_overrun:
+        cluster.put(bytes(1000))
+    assert 0 < log.bytes_after(snapshot.index) - LOG_OVERRUN_FACTOR * snapshot.size < 2000
 
 
 def test_lagging_follower_catches_up_by_snapshot_under_load() -> None:
