@@ -200,6 +200,8 @@ class Progress(Struct, array_like=True, frozen=True):
     marks: Marks
     early_records: int = 0
     """The number of new rows that :class:`ImportRecords` has stored since the process started."""
+    bytes_by_kind: dict[int, int] = {}
+    """The estimated size of the rows. Recorders with the same marks differ if one has had to evict rows."""
 
 
 class Write(Struct, array_like=True, frozen=True, tag=2):

@@ -16,8 +16,8 @@ from holdfast_common.protocol.history import (
     Failure,
     Import,
     ImportRecords,
-    Marks,
     Position,
+    Progress,
     Prune,
     RecordKind,
     count_missing,
@@ -74,32 +74,37 @@ class Copier:
         everything = merge_marks(marks.values())
         for node in active:
             if node not in self._fills and count_missing(marks[node], everything):
-                self._fills[node] = asyncio.create_task(self._fill(node, marks, everything), name="copy history")
+                self._fills[node] = asyncio.create_task(self._fill(node, states), name="copy history")
         for node in sorted(states.keys() - {*active, *recorders.members}):
             if active and not any(count_missing(marks[each], marks[node]) for each in active):
                 with suppress(HistoryFailed):
                     await recorders.ask(node, Erase(marks[node]), type(None))
 
-    async def _fill(self, target: int, marks: dict[int, Marks], everything: Marks) -> None:
-        """Copy each writer's changes from the recorder that has the most of them."""
+    async def _fill(self, target: int, states: dict[int, Progress]) -> None:
+        """Copy each change from the largest recorder that has it, because a smaller one may have evicted its row.
+
+        A failure ends the copy. The next one uses the recorders that respond by then.
+        """
         try:
-            is_far_behind = count_missing(marks[target], everything) > FIRST_KINDS_SHARE * sum(everything.values())
+            marks = states[target].marks
+            sources = {node: state for node, state in states.items() if node != target}
+            everything = merge_marks(state.marks for state in states.values())
+            is_far_behind = count_missing(marks, everything) > FIRST_KINDS_SHARE * sum(everything.values())
             if is_far_behind and target not in self._has_first_kinds:
-                fullest = max(marks.keys() - {target}, key=lambda node: sum(marks[node].values()))
-                await self._store(target, self._first_records(fullest))  # Release 0.7.0 rejects this.
+                await self._store(target, self._first_records(sources))  # Release 0.7.0 rejects this.
                 self._has_first_kinds.add(target)
-            is_complete = True
-            for writer in sorted(everything):
-                through, source = max((each.get(writer, 0), node) for node, each in marks.items())
-                pieces = self._changes(source, writer, marks[target].get(writer, 0), through)
-                is_complete &= await self._store(target, pieces)
-            if is_complete:
-                self._has_first_kinds.discard(target)
+            for source in sorted(sources, key=lambda node: -sum(sources[node].bytes_by_kind.values())):
+                for writer, through in sorted(sources[source].marks.items()):
+                    if not await self._store(target, self._changes(source, writer, marks.get(writer, 0), through)):
+                        return
+                marks = merge_marks((marks, sources[source].marks))
+            self._has_first_kinds.discard(target)
         finally:
             del self._fills[target]
 
-    async def _first_records(self, source: int) -> AsyncGenerator[ImportRecords]:
+    async def _first_records(self, sources: dict[int, Progress]) -> AsyncGenerator[ImportRecords]:
         for kind in FIRST_KINDS:
+            _, source = max((state.bytes_by_kind.get(kind, 0), node) for node, state in sources.items())
             after: Position | None = (0, 0, 0)
             while after is not None:
                 piece = await self._recorders.ask(source, ExportRecords(kind, after), ExportedRecords, PIECE_S)

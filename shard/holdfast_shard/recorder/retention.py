@@ -54,7 +54,7 @@ def expire(db: sqlite3.Connection, now_ms: int) -> None:
         while rows < ROWS_PER_STEP and (oldest := _oldest(db, step_ms)) is not None and oldest < now_ms - kept_ms:
             rows += db.execute("DELETE FROM points WHERE step = ? AND at = ?", (step_ms, oldest)).rowcount
     db.execute("DELETE FROM spans WHERE until < ?", (now_ms - max(TIERS.values()),))
-    for kind in _sizes(db).keys() - {POINTS}:
+    for kind in bytes_by_kind(db).keys() - {POINTS}:
         before_ms = now_ms - RETENTIONS.get(kind, _UNKNOWN).days * DAY_MS
         _delete_records(db, "kind = ? AND at < ?", (kind, before_ms), ROWS_PER_STEP)
 
@@ -88,7 +88,8 @@ def evict(db: sqlite3.Connection, limit_bytes: int, *, is_full: bool) -> bool:
     """
     rows = 0
     while rows < ROWS_PER_STEP:
-        fill, kind = max((size / RETENTIONS.get(kind, _UNKNOWN).share, kind) for kind, size in _sizes(db).items())
+        sizes = bytes_by_kind(db)
+        fill, kind = max((size / RETENTIONS.get(kind, _UNKNOWN).share, kind) for kind, size in sizes.items())
         if fill <= limit_bytes and (rows or not is_full):
             break
         evicted = _evict_points(db) if kind == POINTS else _evict_records(db, kind)
@@ -133,7 +134,7 @@ def _delete_records(db: sqlite3.Connection, condition: str, values: tuple[int, .
     return db.execute(f"DELETE FROM records WHERE rowid IN ({oldest})", (*values, limit)).rowcount
 
 
-def _sizes(db: sqlite3.Connection) -> dict[int, int]:
+def bytes_by_kind(db: sqlite3.Connection) -> dict[int, int]:
     return dict(db.execute("SELECT kind, bytes FROM kind_sizes"))
 
 

@@ -123,9 +123,9 @@ class Recorder:
 
     def _progress(self, *, with_marks: bool) -> history.Progress:
         with self._file.use() as writer:
-            marks = copies.marks(writer.db)
+            marks, sizes = copies.marks(writer.db), retention.bytes_by_kind(writer.db)
             changes = sum(marks.values())
-        return history.Progress(changes, self._is_retired, marks if with_marks else {}, self._early_records)
+        return history.Progress(changes, self._is_retired, marks if with_marks else {}, self._early_records, sizes)
 
     def _erase(self, copied: history.Marks) -> None:
         marks = self._progress(with_marks=True).marks
