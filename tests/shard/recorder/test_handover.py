@@ -171,6 +171,25 @@ async def test_voter_that_is_down_is_replaced_without_waiting_for_the_history(ne
     assert (cluster.layout.is_removed(2), len(cluster.voters[0])) == (True, 3)
 
 
+async def test_recorder_is_not_complete_once_another_returns_with_most_of_the_history(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3, (1, 2, 3))
+    cluster.down.add(1)
+    cluster.rounds()
+    cluster.write(2, 1)
+    cluster.rounds()
+    assert cluster.status(3) == RecorderStatus("complete", 100)
+    cluster.down.clear()
+    assert "node 3 (0 %)" in details(cluster.rounds(HISTORY_STALL_S + 1))[0]
+
+
+async def test_copy_is_awaited_after_a_long_time_without_a_controller(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3, (1, 2, 3))
+    for node in cluster.nodes.values():
+        node.watch.start()
+        node.watch.close()
+    assert details(cluster.rounds(HISTORY_STALL_S + 1)) == ["the history is being copied to node 2 (0 %), node 3 (0 %)"]
+
+
 async def test_stalled_and_hung_recorders_are_reported_and_not_awaited(new_cluster: NewCluster) -> None:
     cluster = new_cluster(3, (1, 2, 3))
     assert details(cluster.rounds()) == ["the history is being copied to node 2 (0 %), node 3 (0 %)"]

@@ -111,14 +111,13 @@ class RecorderWatch:
                 self._recorder.start()  # The courier of release 0.7.0 makes a retired recorder exit.
         if self._progress is None or steps.marks is None or not self._has_replica():
             return
-        marks, goal = self._progress.marks, steps.marks if self._goal is None else self._goal
-        if self._is_stalled:  # Rows that no recorder has any longer cannot arrive.
-            goal = {writer: min(mark, steps.marks.get(writer, 0)) for writer, mark in goal.items()}
-        self._goal = goal
-        if not count_missing(marks, goal):
-            # A recorder that was away when the goal was set may have returned with most of the history.
-            self._is_complete = count_missing(marks, steps.marks) <= max(sum(marks.values()), FEW_CHANGES)
-            self._goal, self._advanced_at = steps.marks, self._now()
+        # A recorder that was away when the goal was set may have returned with most of the history.
+        if self._goal is None or count_missing(self._goal, steps.marks) > max(sum(self._goal.values()), FEW_CHANGES):
+            self._goal, self._is_complete, self._advanced_at = steps.marks, False, self._now()
+        elif self._is_stalled:  # Rows that no recorder has any longer cannot arrive.
+            self._goal = {writer: min(mark, steps.marks.get(writer, 0)) for writer, mark in self._goal.items()}
+        if not count_missing(self._progress.marks, self._goal):
+            self._goal, self._is_complete, self._advanced_at = steps.marks, True, self._now()
         elif self._now() - self._advanced_at > LAG_S:
             self._is_complete = False
 
