@@ -73,6 +73,9 @@ class Observation(Struct, array_like=True, frozen=True):
     """The process id of each node that has responded."""
     routers: dict[str, str]
     """The name of each running router, by its identity."""
+    courier: str = ""
+    serving_ms: Count | None = None
+    """The identity of the observing router, and the time since which it has been able to serve without a break."""
 
 
 class State(Struct, array_like=True, frozen=True):
@@ -95,7 +98,7 @@ def advance(
     """
     before = state.observation if state else None
     episodes = _Episodes(dict(state.episodes) if state else {})
-    downtimes = (_total_downtime(before, seen, round_ms),) if before and seen.at_ms - before.at_ms > round_ms else ()
+    downtimes = _total_downtimes(before, seen, round_ms, silence_ms) if before else ()
     if before is None:
         episodes.occur(_change(seen.at_ms, "start", "the list of events begins"))
     elif seen.at_ms - before.at_ms > silence_ms:
@@ -107,10 +110,10 @@ def advance(
         episodes.occur(_change(seen.restored_ms, "restore", "the cluster was restored from a backup"))
     elif before is not None:
         seen = replace(seen, leaders=before.leaders | seen.leaders, level=max(before.level, seen.level))
+        # An outage that is too short to count as unobserved shows as a restart of all routers, or else of nodes.
+        outage_kind = "routers" if before.routers.keys().isdisjoint(seen.routers) else "restart"
         for event in _changes(before, seen):
-            # An outage that is too short to count as unobserved shows as a restart of all routers.
-            is_outage = event.kind == "routers" and before.routers.keys().isdisjoint(seen.routers)
-            episodes.occur(replace(event, downtimes=downtimes) if is_outage else event)
+            episodes.occur(replace(event, downtimes=downtimes) if event.kind == outage_kind else event)
     episodes.set_faults({each.subject: each for each in _faults(findings, seen.at_ms)}, seen.at_ms)
     episodes.drop_quiet(seen.at_ms)
     return State(seen, episodes.by_subject), episodes.versions
@@ -190,12 +193,22 @@ def _continue_downtimes(earlier: Sequence[Downtime], current: Sequence[Downtime]
     return (*ended[-DOWNTIMES_MAX:], *lasting)
 
 
-def _total_downtime(before: Observation, seen: Observation, round_ms: int) -> Downtime:
-    """Return the time between two observations as an outage of all routers, and of the leaders that have stopped."""
+def _total_downtimes(before: Observation, seen: Observation, round_ms: int, silence_ms: int) -> tuple[Downtime, ...]:
+    """Return the outage of all routers between two observations, if there was one.
+
+    Observations are also missing while the history is off or the recorders fail, and if the clock steps forward.
+    """
+    serving_ms = seen.serving_ms or seen.at_ms
+    if seen.at_ms - before.at_ms <= round_ms or serving_ms <= before.at_ms:
+        return ()
+    has_node_lasted = not before.pids.items().isdisjoint(seen.pids.items())
+    if seen.courier not in before.routers and has_node_lasted and not before.routers.keys().isdisjoint(seen.routers):
+        return ()  # Only the courier is new.
+    end_ms = min(seen.at_ms, serving_ms + silence_ms)
     stopped = [group for group, node in before.leaders.items() if seen.pids.get(node) != before.pids.get(node, 0)]
     # The courier observes a little after the end of a round.
-    begun_ms = min(before.at_ms + round_ms * 5 // 4, (before.at_ms + seen.at_ms) // 2)
-    return Downtime(before.at_ms, seen.at_ms, begun_ms, tuple(stopped), is_total=True)
+    begun_ms = min(before.at_ms + round_ms * 5 // 4, (before.at_ms + end_ms) // 2)
+    return (Downtime(before.at_ms, end_ms, begun_ms, tuple(stopped), is_total=True),)
 
 
 def _changes(before: Observation, seen: Observation) -> Iterator[Event]:

@@ -148,12 +148,14 @@ class Observer:
         peers: Peers,
         status: Callable[[], Awaitable[dict[str, Any]]],
         round_ms: Callable[[], int],
+        serving_ms: Callable[[], int],
     ) -> None:
         self._events = events
         self._directory = directory
         self._peers = peers
         self._status = status
         self._round_ms = round_ms
+        self._serving_ms = serving_ms
 
     async def observe(self) -> None:
         round_ms = self._round_ms()
@@ -175,6 +177,8 @@ class Observer:
             nodes={each.node: (each.address, each.identity) for each in record.nodes},
             pids={each.node: each.pid for each in cluster.nodes if each.up},
             routers={each.identity: self._peers.name_of(each) for each in routers if each.state is RouterState.UP},
+            courier=self._peers.own_record.identity,
+            serving_ms=self._serving_ms(),
         )
 
 

@@ -63,6 +63,8 @@ class Reporter:
         self._node_reports = ReportQueue()
         """The reports that stopping nodes have sent, and those that no recorder has accepted."""
         self._rounds = 0
+        self.serving_ms = 0
+        """The time since which this router has known the tenants, and has always been connected to some node."""
         self._task: asyncio.Task[None] | None = None
         self._delivery: asyncio.Task[None] | None = None
         self._duties: dict[Callable[[], Awaitable[None]], asyncio.Task[None] | None] = {self._copy: None}
@@ -81,6 +83,8 @@ class Reporter:
         self._source.forget(tenants)
 
     def on_node_up(self) -> None:
+        if len(self._nodes.live) == 1:
+            self.serving_ms = self.outbox.now_ms()
         if self._task is None and (self.recorders.able or self._node_record_listeners):
             self._task = asyncio.create_task(self._run(), name="history")
             self._copier.start(lambda: self.is_courier)
@@ -109,6 +113,8 @@ class Reporter:
         while True:
             round_ms = self.round_ms
             end_ms = await self.outbox.await_round_end(round_ms)
+            if not self._directory.is_confirmed:
+                self.serving_ms = end_ms
             await run_in_slices(self._source.collect())
             self.outbox.end_round(end_ms, round_ms, silent=self._silent_servers())
             await asyncio.gather(self.recorders.probe(), asyncio.sleep(DELIVERY_DELAY * round_ms / 1000))

@@ -85,7 +85,7 @@ async def test_leader_that_is_short_of_cpu_is_one_event(world: World, monkeypatc
 
     directory: Any = SimpleNamespace(cluster_clock=world.store, record=object(), is_confirmed=True)
     no_peers: Any = None
-    observer = Observer(world.courier, directory, no_peers, status, lambda: ROUND)
+    observer = Observer(world.courier, directory, no_peers, status, lambda: ROUND, lambda: START)
     monkeypatch.setattr(observer, "_observation", lambda at_ms, *_: replace(world.seen, at_ms=at_ms))
     for cores in (None, 0.85, 0.95, 0.5):
         leader.cpu_cores = cores

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -63,6 +64,35 @@ async def test_outage_of_the_routers_explains_only_the_losses_within_it(world: W
     await world.round(routers=NEW_ROUTER)
     assert await outage_of(world, 15) == await outage_of(world, 130, held_s=30) == ("service", 10, 250)
     assert [await outage_of(world, 9), await outage_of(world, 251), await outage_of(world, 249, held_s=2)] == [None] * 3
+
+
+@pytest.mark.parametrize(
+    ("serving_s", "changes", "end_s"),
+    [
+        pytest.param(-60, {}, None, id="stalled duty or clock step"),
+        pytest.param(-60, {"pids": NEW_PIDS}, None, id="history off and on"),
+        pytest.param(100, {"courier": "y", "routers": {"x": "r:1", "y": "r:2"}}, None, id="new courier"),
+        pytest.param(245, {}, 250, id="hung routers"),
+        pytest.param(245, {"courier": "y", "routers": {"x": "r:1", "y": "r:2"}, "pids": NEW_PIDS}, 250, id="no nodes"),
+        pytest.param(60, {"courier": "y", "routers": NEW_ROUTER}, 88, id="recorder that returns late"),
+    ],
+)
+async def test_unobserved_time_is_an_outage_only_while_no_router_served(
+    world: World, serving_s: int, changes: dict[str, Any], end_s: int | None
+) -> None:
+    zero_ms = world.store.time_ms
+    await world.round(courier="x")
+    world.store.time_ms += 23 * ROUND
+    await world.round(serving_ms=zero_ms + 1000 * serving_s, **changes)
+    assert await outage_of(world, 50) == (end_s and ("service", 10, end_s))
+    assert (await outage_of(world, 200) is not None) == (end_s == 250)
+
+
+async def test_short_outage_of_all_nodes_explains_a_loss(world: World) -> None:
+    await world.round(courier="x")
+    world.store.time_ms += ROUND
+    await world.round(serving_ms=world.store.time_ms + ROUND // 2, pids=NEW_PIDS)
+    assert await outage_of(world, 35) == ("service", 10, 30)
 
 
 async def test_groups_that_return_after_the_routers_extend_the_outage(world: World) -> None:

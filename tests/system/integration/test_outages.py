@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.v1 import admin_pb2 as pb
+from holdfast_router.history.events import SILENT_MS
 from tests.router.grpc.calling import Api
 from tests.support.history import WITH_HISTORY, await_records, console_get
 from tests.support.polling import wait_until
@@ -58,6 +60,18 @@ async def test_loss_in_an_outage_of_everything_names_it_in_every_interface(tmp_p
         assert page.records[0].outage == pb.Outage(**outage)
         shown = running.holdfast("locks", "lost", environment=os.environ | cluster.environment).stdout
         assert ["cut off" in line for line in shown.splitlines() if "the service was down from 2" in line] == [True]
+
+
+def test_loss_while_the_only_router_hangs_names_the_outage() -> None:
+    with LocalCluster(shape=Shape(1, 1, 1), **WITH_HISTORY) as cluster:
+        hold_through_an_outage(cluster)
+        os.kill(cluster.router.pid, signal.SIGSTOP)
+        try:
+            time.sleep(SILENT_MS / 1000 + 3)
+        finally:
+            os.kill(cluster.router.pid, signal.SIGCONT)
+        crash_a_holder(cluster, "after")
+        assert loss_of(cluster, "cut off")["outage"]["cause"] == "service"
 
 
 @pytest.mark.parametrize(("cause", "shape"), [("service", Shape(1, 1, 1)), ("group", Shape(3, 1, 3))])
