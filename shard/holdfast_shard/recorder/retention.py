@@ -60,16 +60,20 @@ def expire(db: sqlite3.Connection, now_ms: int) -> None:
 
 
 def _confirmed_ms(db: sqlite3.Connection, now_ms: int) -> int:
-    """Return the time up to ``now_ms`` that a router's reports confirm, so that a wrong clock deletes nothing.
+    """Return ``now_ms`` minus the periods without routers' reports that ended within the last day.
 
-    After a step forward, the router's number of rounds tells the time, until the new clock has lasted for a day.
+    A clock that is ahead leaves such a period, also across a restart. It deletes nothing until it has lasted for a day.
     """
-    query = "SELECT body FROM spans WHERE until <= ? AND source LIKE 'router %' ORDER BY until DESC LIMIT 1"
-    for (body,) in db.execute(query, (now_ms + FINEST_MS,)).fetchall():
-        span = decode_span(body)
-        has_lasted = span.to_ms - span.from_ms >= DAY_MS
-        return min(now_ms, span.to_ms if has_lasted else span.started_ms + span.last * span.round_ms)
-    return now_ms
+    since_ms, routers = now_ms - DAY_MS, "FROM spans WHERE source LIKE 'router %' AND until"
+    query = f"SELECT body {routers} >= coalesce((SELECT until {routers} < ? ORDER BY until DESC LIMIT 1), 0)"
+    spans = (decode_span(body) for (body,) in db.execute(query, (since_ms,)).fetchall())
+    periods = sorted((span.from_ms, span.to_ms) for span in spans if span.from_ms < now_ms)
+    missing_ms, reached_ms = 0, periods[0][0] if periods else now_ms
+    for from_ms, to_ms in [*periods, (now_ms, now_ms)]:
+        if from_ms > since_ms:
+            missing_ms += max(from_ms - reached_ms, 0)
+        reached_ms = max(reached_ms, to_ms)
+    return now_ms - missing_ms
 
 
 def prune(db: sqlite3.Connection, tenants: Collection[Owner], before_ms: int) -> None:

@@ -165,6 +165,16 @@ def test_rows_expire_by_a_clock_that_has_stepped_forward_only_after_a_day(
     assert store.names(LOSS) == names
 
 
+def test_router_that_starts_with_a_wrong_clock_deletes_nothing(store: Store) -> None:
+    store.report(1, admitted(3))
+    store.add([Record(USAGE, 1, START_MS, b"", "usage")])
+    store.now_ms += 1000 * DAY_MS
+    span = Span("router b", store.now_ms - ROUND_MS, 1, 1, store.now_ms - ROUND_MS, store.now_ms, ROUND_MS)
+    store.ask(Write([Report(span, {}, [])], [], {}))
+    store.now_ms -= 1000 * DAY_MS
+    assert (store.operations(), store.names(USAGE)) == (3, ["usage"])
+
+
 def test_reports_from_before_the_clock_was_set_back_are_neither_the_present_nor_a_gap(store: Store) -> None:
     span = Span("router a", START_MS + DAY_MS, 1, 1, START_MS + DAY_MS, START_MS + DAY_MS + ROUND_MS, ROUND_MS)
     store.ask(Write([Report(span, {}, [])], [], {}))
