@@ -133,10 +133,7 @@ class MetaPublisher:
     def _heartbeat(self) -> tuple[Msg, bytes]:
         version = self._published_record.version
         if self._is_leader:
-            clocks = self._clocks
-            return Msg.BEAT, encode(
-                MetaHeartbeat(version, self._router_count(), clocks.checked_wall_ms(), clocks.current_ms())
-            )
+            return Msg.BEAT, encode(MetaHeartbeat(version, self._router_count(), *self._clocks.heartbeat_times_ms()))
         return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
 
 
