@@ -7,7 +7,7 @@ log index.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import chain
 from operator import attrgetter
 from typing import Final
@@ -19,6 +19,7 @@ from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.records import NEVER_RESTORED
+from holdfast_shard.machine.table.account import StoredHold
 from holdfast_shard.machine.table.client_table import bucket_of
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import PastRequest
@@ -201,8 +202,8 @@ class Export:
                 yield from chunks.take()
         chunks.flush()
         yield from chunks.take()
-        for tenant, ended in self._history:
-            yield encode((HISTORY, tenant, ended))
+        for tenant, history in self._history:
+            yield encode((HISTORY, tenant, _ended_rows(history, self._level)))
         for tenant, records in self._request_ids:
             yield encode((REQUEST_IDS, tenant, records))
 
@@ -272,13 +273,16 @@ def _tenant_state(tenant: Tenant, lock_table: LockTable) -> Fields:
     return (*row, tenant.registration_floor_ms) if tenant.registration_floor_ms else row
 
 
-def _history_rows(lock_table: LockTable) -> list[tuple[int, Sequence[Fields]]]:
+def _history_rows(lock_table: LockTable) -> list[tuple[int, list[StoredHold]]]:
     """Return each tenant's history. The records are immutable, so these copied lists can be encoded later."""
     tenants = sorted(lock_table.tenants.items())
-    rows = [(number, tenant.stats.ended_holds()) for number, tenant in tenants if tenant.stats.history]
-    return [
-        (number, ended if lock_table.level >= HARDENED_LEVEL else [row[:-1] for row in ended]) for number, ended in rows
-    ]
+    return [(number, tenant.stats.stored_holds()) for number, tenant in tenants if tenant.stats.history]
+
+
+def _ended_rows(history: list[StoredHold], level: int) -> list[Fields]:
+    """Return the fields of each :class:`HistoryRow`. Compiled code creates them here, so call it once per step."""
+    rows: list[Fields] = [stored.ended for stored in history]
+    return rows if level >= HARDENED_LEVEL else [row[:-1] for row in rows]
 
 
 def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]]]:
@@ -338,5 +342,6 @@ def canonical_rows(lock_table: LockTable) -> Iterator[bytes]:
         for _, names in sorted(table.items()):
             for _, lock in sorted(names.items()):
                 yield encode(lock_row(lock, lock_table.level, lock_table.attempts))
-    yield from map(encode, _history_rows(lock_table))
+    for number, history in _history_rows(lock_table):
+        yield encode((number, _ended_rows(history, lock_table.level)))
     yield from map(encode, _request_id_rows(lock_table))
