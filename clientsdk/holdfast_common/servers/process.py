@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain
 from typing import Any, Final
 
 from holdfast_common.protocol.limits import CONNECTIONS_MAX
@@ -34,6 +35,8 @@ It corresponds to about 20,000 held locks, which take the collector about 10 ms 
 UNFROZEN_MAX: Final = 15_000
 """The number of objects above which a server with a large state freezes them. A held lock has three, unless the
 node is compiled."""
+ITEMS_PER_OBJECT: Final = 8
+"""The number of list items that count as one object. A compiled node's rows cost the collector only as such items."""
 TURNOVER_CHECK_S: Final = 0.5
 BUSY_CHECK_S: Final = 0.05
 """The intervals at which such a server counts those objects while their number is steady, and while it is not."""
@@ -102,8 +105,11 @@ class _StateFreezer:
 
     def _freeze_if_many(self) -> int:
         """Freeze the unfrozen objects if there are too many, and return how many there were."""
-        # Count in one call, because another thread cannot finish building a tuple while such a list refers to it.
-        count = sum(map(len, map(gc.get_objects, range(len(THRESHOLDS)))))
+        # Count in single calls, because another thread cannot finish building a tuple while such a list refers to it.
+        generations = range(len(THRESHOLDS))
+        count = sum(map(len, map(gc.get_objects, generations)))
+        lists = filter(list.__instancecheck__, chain.from_iterable(map(gc.get_objects, generations)))
+        count += sum(map(len, lists)) // ITEMS_PER_OBJECT
         if count > UNFROZEN_MAX:
             _freeze_live_objects()
         return count

@@ -124,6 +124,23 @@ async def main():
 asyncio.run(main())
 """
 
+UNTRACKED_ROWS = """
+import asyncio
+import gc
+from holdfast_common.servers import process
+
+
+async def main():
+    process.tune_collector(has_large_state=True)
+    buckets = [list(range(1000)) for _ in range(200)]
+    async with asyncio.timeout(20):
+        while any(each is buckets[-1] for each in gc.get_objects()):
+            await asyncio.sleep(0.01)
+
+
+asyncio.run(main())
+"""
+
 BAD_CALLER = """
 import asyncio
 import gc
@@ -168,3 +185,7 @@ def test_objects_that_replace_frozen_ones_are_frozen_too() -> None:
 
 def test_long_lived_objects_are_frozen_by_the_garbage_collector_but_can_still_be_freed() -> None:
     run(PROGRAM)
+
+
+def test_few_long_lists_are_frozen_too() -> None:
+    run(UNTRACKED_ROWS)
