@@ -8,19 +8,12 @@ at once when it is dropped.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-from holdfast_shard.machine.move_records import MoveState
-
+from .lease_table import LeaseTable
 from .rows import Client, Hold, Lock, Session, Tenant, Waiter
-from .sorted_keys import KeyOrder
-from .timers import NEVER
-
-if TYPE_CHECKING:
-    from .lock_table import LockTable
 
 
-def dismantle(lock_table: LockTable) -> Iterator[None]:
+def dismantle(lock_table: LeaseTable) -> Iterator[None]:
     """Break all cycles among the table's rows, and yield after each piece of work. This makes the table unusable."""
     for tenant in lock_table.tenants.values():
         while tenant.timers.drop_bucket():
@@ -37,7 +30,7 @@ def dismantle(lock_table: LockTable) -> Iterator[None]:
             tenant.recipes.jobs.rows.clear()
             tenant.recipes.taken.clear()
         yield
-    _clear_indexes(lock_table)
+    lock_table.clear_indexes()
     while lock_table.locks_by_slot:
         for names in lock_table.locks_by_slot.pop().values():
             while names:
@@ -48,22 +41,6 @@ def dismantle(lock_table: LockTable) -> Iterator[None]:
             yield from _drop_leases(client)
     while lock_table.tenants:
         yield from _drop_key_owner(lock_table.tenants.popitem()[1])
-
-
-def _clear_indexes(lock_table: LockTable) -> None:
-    for index in (
-        lock_table.sessions,
-        lock_table.pending_frees,
-        lock_table.handed_over_holds,
-        lock_table.attempts,
-        lock_table.retried_holds,
-        lock_table.request_index,
-    ):
-        index.clear()
-    lock_table.unreported_holds.clear()
-    lock_table.timers.pop_due(NEVER, NEVER)
-    lock_table.work_budget.begin_entry(0)  # This forgets the strained tenants.
-    lock_table.name_order, lock_table.session_order, lock_table.moves = KeyOrder(), KeyOrder(), MoveState()
 
 
 def _unlink(lock: Lock) -> None:

@@ -20,6 +20,7 @@ from .rows import (
     held_units,
 )
 from .sorted_keys import KeyOrder
+from .timers import NEVER
 
 CANCELLED: Final = int(Reason.CANCELLED)
 EXPIRED: Final = int(Reason.EXPIRED)
@@ -48,6 +49,15 @@ class LeaseTable(RowTable):
         self.last_freed_tenant = 0
         """The tenant whose items were freed most recently. The next turn goes to the following tenant."""
         self.events: list[Event] = []
+
+    def clear_indexes(self) -> None:
+        """Drop the further references to rows, so that ``dismantle`` can free the rows one at a time."""
+        self.sessions.clear()
+        self.pending_frees.clear()
+        self.request_index.clear()
+        self.unreported_holds.clear()
+        self.timers.pop_due(NEVER, NEVER)
+        self.name_order, self.session_order = KeyOrder(), KeyOrder()
 
     def open_lease(self, client: Client, seq: int, ttl: int) -> Lease:
         """Create a plain lease. The dispatcher has already notified any snapshot in progress about the client."""

@@ -118,6 +118,14 @@ class LockTable(LeaseTable):
             for _ in dismantle(self):
                 pass
 
+    def clear_indexes(self) -> None:
+        super().clear_indexes()
+        self.handed_over_holds.clear()
+        self.attempts.clear()
+        self.retried_holds.clear()
+        self.work_budget.begin_entry(0)  # This forgets the strained tenants.
+        self.moves = MoveState()
+
     def wall_ms(self) -> int:
         """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
         downtime."""
