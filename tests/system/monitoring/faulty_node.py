@@ -88,7 +88,7 @@ def fill_disk(switch: Path) -> None:
     """Report a disk that is nearly full, or else empty, so that the real one raises no alert."""
     usage = shutil.disk_usage
     shutil.disk_usage = lambda path: (real := usage(path))._replace(
-        free=real.total // 20 if switch.exists() else real.total
+        free=min(real.total // 20, 3 << 29) if switch.exists() else real.total
     )
 
 

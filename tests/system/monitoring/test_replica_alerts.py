@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 
 import pytest
 
+from holdfast_shard.recorder.channel import FILE
+from tests.support.history import recorder_of
 from tests.support.optional import needs
 
-from .watched import NODES, PATIENCE_S, WatchedCluster
+from .watched import NODES, PATIENCE_S, WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "redis-server")]
 
@@ -44,9 +47,27 @@ def test_alerts_fire_for_slow_disk_and_wrong_clock(cluster: WatchedCluster) -> N
         cluster.status_says(0, *(f"node {node} has a {what}" for what in ("slow disk", "slow event", "wrong clock")))
 
 
-def test_alert_fires_for_filling_disk(cluster: WatchedCluster) -> None:
-    with cluster.expecting("HoldfastDiskFilling"), cluster.fault(1, "full disk"):
-        cluster.fires("HoldfastDiskFilling", instance=cluster.metrics[1])
+def test_alerts_fire_for_filling_disk(cluster: WatchedCluster) -> None:
+    alerts = ("HoldfastDiskFilling", "HoldfastHistoryShortOfDisk")
+    with cluster.expecting(*alerts), cluster.fault(1, "full disk"):
+        cluster.fires(*alerts, instance=cluster.metrics[1])
+
+
+def test_alerts_fire_for_recorder_that_hangs_and_for_one_that_gets_no_copy(cluster: WatchedCluster) -> None:
+    hung, erased = sorted(set(NODES) - {cluster.leaders()[0]})
+    eventually(lambda: len(cluster.query("holdfast_history_copied_ratio == 1")) < len(NODES))
+    eventually(lambda: not json.loads(cluster.command("stats", "--json"))["total"])
+    with cluster.expecting("HoldfastRecorderStopped", "HoldfastHistoryIncomplete"):
+        cluster.router.kill()  # Routers copy the history.
+        recorder = recorder_of(cluster, hung)
+        recorder.suspend()
+        with cluster.killed(erased):
+            for file in (cluster.directory / f"node-{erased}").glob(f"{FILE}*"):
+                file.unlink()
+        cluster.fires("HoldfastRecorderStopped", instance=cluster.metrics[hung])
+        cluster.fires("HoldfastHistoryIncomplete", instance=cluster.metrics[erased])
+        recorder.resume()
+        cluster.restart_router()
 
 
 def test_alerts_fire_for_node_that_is_short_of_memory(cluster: WatchedCluster) -> None:
