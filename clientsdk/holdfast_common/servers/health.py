@@ -194,7 +194,7 @@ def find_cpu_shortage(cluster: ClusterStatus) -> Iterator[Finding]:
             text = (
                 f"node {node.node} leads groups of pool{'s' * (len(names) > 1)} {', '.join(names)} and is short of "
                 f"CPU: it has used {100 * node.cpu_cores:.0f} % of a core for {CPU_WINDOW_S // 60} minutes, "
-                "so add nodes, and groups if there are fewer groups than nodes"
+                "so add nodes (the setting processes, or further machines), and keep at least one group for every node"
             )
             yield Finding("cpu", text, (node.node,))
 

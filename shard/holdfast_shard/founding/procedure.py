@@ -122,7 +122,7 @@ class Founding:
 
     def _warn_of_few_groups(self, founders: Sequence[Empty]) -> None:
         nodes, record = sum(each.processes for each in founders), load_record(self._store)
-        if record is not None and nodes > len(founders) and (groups := len(record.formation.groups) - 1) < nodes:
+        if record is not None and (groups := len(record.formation.groups) - 1) < nodes:
             self._report(
                 f"warning: the machines run {nodes} nodes, but only {groups} of them can lead a group that stores "
                 f"locks. Add groups before clients hold many locks: holdfast cluster set --groups {nodes}"

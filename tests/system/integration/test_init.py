@@ -211,7 +211,9 @@ def test_killed_init_founds_one_cluster_that_survives_one_lost_disk_and_stops_af
     assert (refused.returncode, "--from" in refused.stderr) == (1, True)
     assert not hosts.clusters()
 
-    assert hosts.found("second.json", "--groups", "1")["cluster"] != keys["cluster"]
+    second = hosts.init("second.json", "--groups", "1")
+    assert json.loads(second.stdout)["cluster"] != keys["cluster"]
+    assert "the machines run 3 nodes, but only 1 of them can lead" in second.stderr
     hosts.start_router()
     assert hosts.run(keys, "lock", "held", "--", "true").returncode == 77
 
