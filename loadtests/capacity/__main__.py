@@ -1,12 +1,13 @@
-"""Calculate how many machines a load needs, with the model in docs/reference/benchmark-methods.md.
+"""Find the layout that a load needs, with the model in docs/reference/benchmark-methods.md.
 
 Run ``python -m loadtests.capacity --operations-per-s 5e4 1e6``. The costs are those of the benchmark ``steady`` in
-``loadtests/results.json``. ``--bench`` scales them to another machine.
+``loadtests/results.json``. ``--bench`` scales them to another machine. All results are extrapolated.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,28 +16,26 @@ import msgspec
 
 from loadtests.measure import pages
 from loadtests.measure.results import FILE, Results
+from loadtests.steady.cases import Interface
 
-from . import (
-    Plan,
-    bench_results,
-    cost_table,
-    costs_of,
-    fleet_table,
-    on_other_machine,
-    planned_load,
-    points_of,
-    range_table,
-)
+from .fitting import STEADY, bench_results, slowness
+from .layouts import Plan
+from .model import Clients
+from .tables import AGENTS, layout_table, planner_of
 
 PLAN_HELP = {
-    "busy": "fraction of a core that a process uses at peak load",
+    "busy": "fraction of a core that a process uses at peak load, while one machine is lost",
     "cores": "cores per machine",
+    "growth": "groups per node, which is the factor by which the nodes can grow without new groups",
+    "pools_max": "most pools. A tenant cannot be larger than its pool, so pass 1 if one tenant has most of the load",
     "bytes_each": "bytes per operation",
     "process_mb": "megabytes of a node or a router without held locks",
     "hold_s": "mean time for which a lock is held, in seconds",
 }
 MEASURED_OPTIONS = ("--per-section", "--per-frame", "--per-entry", "--gather-ms")
 """The options with which release 0.6.0 assumed batch sizes. They are still accepted."""
+BUSY_MAX = 0.99
+"""The value that stands in for a whole core, on which a round trip would never end."""
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
@@ -50,7 +49,19 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         default=[],
         help="the loads to plan for (default: those in the docs)",
     )
-    parser.add_argument("--unbatched", action="store_true", help="plan for clients that send single operations")
+    parser.add_argument(
+        "--interface", type=Interface, choices=list(Interface), default=Interface.SDK, help="what the clients call"
+    )
+    calls = parser.add_mutually_exclusive_group()
+    calls.add_argument("--at-once", type=int, default=1, help="operations that a client starts together (default: 1)")
+    calls.add_argument(
+        "--unbatched", action="store_true", help="plan for clients that send single operations, which is the default"
+    )
+    parser.add_argument(
+        "--client-operations-per-s",
+        type=float,
+        help=f"rate of one agent (default: {AGENTS.operations_per_s:g}), or of one SDK client with many callers",
+    )
     parser.add_argument("--bench", type=Path, help="scale the costs to the machine of this JSON file from make bench")
     parser.add_argument(
         "--keep", action="store_true", help="store the results of --bench in loadtests/results.json, and in the docs"
@@ -65,28 +76,35 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
             help=f"{PLAN_HELP[field.name]} (default: {field.default:g})",
         )
     options = parser.parse_args(words)
-    figures = [getattr(options, field.name) for field in msgspec.structs.fields(Plan)]
-    if min(*options.operations_per_s, *figures) <= 0 or options.busy > 1:
-        parser.error("all values must be above 0, and --busy must be at most 1")
+    plan = {field.name: getattr(options, field.name) for field in msgspec.structs.fields(Plan)}
+    client_rates = [] if options.client_operations_per_s is None else [options.client_operations_per_s]
+    values = [*options.operations_per_s, *client_rates, options.at_once, *plan.values()]
+    if not all(0 < value < math.inf for value in values) or options.busy > 1 or options.growth < 1:
+        parser.error("all values must be above 0, --busy must be at most 1, and --growth must be at least 1")
+    if options.interface in (Interface.HTTP, Interface.REDIS) and (options.at_once > 1 or client_rates):
+        parser.error(f"the model has only single operations for --interface {options.interface}")
     if options.assumed is not None:
         print(f"{', '.join(MEASURED_OPTIONS)} have no effect, because batch sizes are measured", file=sys.stderr)
+    usual_rate = AGENTS.operations_per_s if options.interface is Interface.AGENT else 0.0
+    options.clients = Clients(options.at_once, options.client_operations_per_s or usual_rate, options.interface)
+    options.plan = Plan(**plan | {"busy": min(options.busy, BUSY_MAX)})
     return options
 
 
 def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
     results = Results.load(FILE)
-    plan = Plan(**{field.name: getattr(options, field.name) for field in msgspec.structs.fields(Plan)})
-    load = planned_load(results, is_batched=not options.unbatched)
+    planner = planner_of(results)._replace(plan=options.plan, clients=options.clients)
+    note = f"Extrapolated. {results.label(STEADY)}"
     try:
-        bench = bench_results(options.bench) if options.bench else results
-        points = points_of(bench)
+        if options.bench:
+            bench = bench_results(options.bench)
+            router, node = slowness(results, bench)
+            planner = planner.slower(router, node)
+            note += f" Scaled to {bench.setup.machine.processor}: routers by {router:.2f}, and nodes by {node:.2f}."
+        print(f"{layout_table(planner, options.operations_per_s)}\n\n{note}")
     except (OSError, ValueError) as error:
         sys.exit(str(error))
-    load = on_other_machine(load, costs_of(points_of(results)), costs_of(points))
-    print(cost_table(points) if options.bench else range_table(results, plan))
-    print()
-    print(fleet_table(load, plan, options.operations_per_s))
     if options.keep and options.bench:
         results = results.continued_with(bench.setup)
         results.benchmarks |= bench.benchmarks

@@ -19,6 +19,7 @@ class Router(NamedTuple):
     pid: int
     url: str
     http_url: str
+    resp_address: str
 
     def total(self, metric: str, operator_key: str) -> float:
         """Return the sum of all series of a metric that has labels."""
@@ -31,16 +32,17 @@ class Router(NamedTuple):
 @contextmanager
 def routers_of(cluster: LocalCluster, count: int) -> Iterator[list[Router]]:
     """Yield ``count`` routers, the first of which is the cluster's own. The others run during the block."""
-    routers, processes = [Router(cluster.router.pid, cluster.url, cluster.http_url)], []
+    routers, processes = [Router(cluster.router.pid, cluster.url, cluster.http_url, cluster.resp_address)], []
     arguments = ["holdfast_router", "--formation", str(cluster.formation)]
-    arguments += ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]
+    arguments += ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--resp", "127.0.0.1:0"]
     try:
         for number in range(2, count + 1):
             log = cluster.directory / "logs" / f"router-{number}.log"
             processes.append(process := ServerProcess(f"router {number}", arguments, log, cluster.guardian))
             process.start()
             found = process.await_listening(time.monotonic() + TIMEOUT_S)
-            routers.append(Router(process.pid, f"holdfast://{found['address']}", f"http://{found['http']}"))
+            urls = f"holdfast://{found['address']}", f"http://{found['http']}"
+            routers.append(Router(process.pid, *urls, found["resp"]))
         yield routers
     finally:
         for process in processes:

@@ -1,4 +1,4 @@
-"""Run a cluster with the build on PYTHONPATH: ``python -m loadtests.interfaces.cluster [--tls] [--one-group]``.
+"""Run a cluster with the build on PYTHONPATH: ``python -m loadtests.interfaces.cluster [--tls]``.
 
 The nodes keep history as by default. ``--no-history`` turns it off, which needs release 0.7.0 or later.
 
@@ -35,12 +35,11 @@ def serve(cluster: LocalCluster) -> None:
 
 def main() -> None:
     """Start clusters until the two groups have different leaders. One node would share its syncs between them."""
-    groups = 1 if "--one-group" in sys.argv else 2
     for _ in range(STARTS_MAX):
-        cluster = SteadyCluster(shape=Shape(groups=groups), tls="--tls" in sys.argv)
+        cluster = SteadyCluster(shape=Shape(groups=2), tls="--tls" in sys.argv)
         cluster.start(START_TIMEOUT_S)
         try:
-            if groups == 1 or leader_of(cluster, 1) != leader_of(cluster, 2):
+            if leader_of(cluster, 1) != leader_of(cluster, 2):
                 serve(cluster)
                 return
         finally:

@@ -64,9 +64,9 @@ class _Started(msgspec.Struct):
 class _Cluster:
     """A cluster that another process starts, because a build cannot open a cluster that a later one has formed."""
 
-    def __init__(self, build: Build, *, tls: bool, has_one_group: bool) -> None:
+    def __init__(self, build: Build, *, tls: bool) -> None:
         self._build = build
-        chosen = {"--tls": tls, "--no-history": not build.has_history, "--one-group": has_one_group}
+        chosen = {"--tls": tls, "--no-history": not build.has_history}
         flags = [flag for flag, is_set in chosen.items() if is_set]
         self.process = subprocess.Popen(
             [sys.executable, "-m", "loadtests.interfaces.cluster", *flags],
@@ -117,14 +117,12 @@ class _Cluster:
 
 
 @contextlib.contextmanager
-def holdfast_clusters(
-    builds: Sequence[Build], *, has_tls: bool, has_one_group: bool = False
-) -> Iterator[dict[bool, list[Service]]]:
+def holdfast_clusters(builds: Sequence[Build], *, has_tls: bool) -> Iterator[dict[bool, list[Service]]]:
     """Yield a cluster of each build, by whether it uses TLS. They start together, so that all have the same age."""
     with contextlib.ExitStack() as exited, contextlib.ExitStack() as stopping:
         clusters: dict[bool, list[_Cluster]] = {False: [], True: []} if has_tls else {False: []}
         for tls, build in itertools.product(clusters, builds):
-            cluster = _Cluster(build, tls=tls, has_one_group=has_one_group)
+            cluster = _Cluster(build, tls=tls)
             exited.enter_context(cluster.process)
             stopping.callback(cluster.begin_stop)
             clusters[tls].append(cluster)

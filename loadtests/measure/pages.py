@@ -18,7 +18,9 @@ from pathlib import Path
 
 import msgspec
 
-from loadtests import capacity
+from loadtests.capacity import tables as capacity
+from loadtests.capacity.fitting import LINKS, STEADY
+from loadtests.capacity.layouts import Planner
 from loadtests.compare.chart import svg
 from loadtests.compare.summaries import BEST, HEADLINE_TITLE
 from loadtests.floods.results import TITLE as FLOODS_TITLE
@@ -45,9 +47,9 @@ BLOCK = re.compile(
 OMITTED_COLUMNS = {
     "floods": {"served/s", "refused/s", "router cores"},  # These describe the flood, not the quiet tenant.
     "interfaces": {"client CPU µs", "log entries"},  # The manual compares what the servers need.
-    "nodes": {"nodes for a million operations/s"},  # The capacity model gives the figure to plan with.
     "pools": {"busy cores", "by other programs"},  # These describe the machine, not the cluster.
     "restore": {"the last old holder has stopped"},  # This is the input of a check, not a cost.
+    "steady": {"per sync", "clients", "rejected"},  # Only the capacity model and the checks need these.
     "telemetry": {"old", "new"},  # The two sides take short turns, so only their ratio is meaningful.
 }
 """The columns that only the result file has, by benchmark."""
@@ -73,16 +75,16 @@ def setup_text(results: Results) -> str:
     )
 
 
-def costs_text(results: Results) -> str:
-    return f"{capacity.cost_table(capacity.points_of(results))}\n\n*{results.label(capacity.BENCHMARK)}*"
+def prices_text(results: Results) -> str:
+    return f"{capacity.price_table(results)}\n\n*Fitted. {results.label(STEADY)}*"
 
 
-def extrapolated(table: Callable[[Results], str], *needed: str) -> tuple[Collection[str], Callable[[Results], str]]:
-    return needed, lambda results: f"{table(results)}\n\n*Extrapolated. {results.label(*needed)}*"
+def extrapolated(table: Callable[[Results], str]) -> tuple[Collection[str], Callable[[Results], str]]:
+    return (STEADY, LINKS), lambda results: f"{table(results)}\n\n*Extrapolated. {results.label(STEADY, LINKS)}*"
 
 
-def layouts_table(results: Results) -> str:
-    return capacity.fleet_table(capacity.planned_load(results))
+def planned(table: Callable[[Planner], str]) -> tuple[Collection[str], Callable[[Results], str]]:
+    return extrapolated(lambda results: table(capacity.planner_of(results)))
 
 
 def commands_text(results: Results) -> str:
@@ -95,10 +97,11 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
-    "fleet": extrapolated(layouts_table, capacity.STEADY),
-    "range": extrapolated(capacity.range_table, capacity.STEADY),
-    "idle": extrapolated(capacity.idle_table, capacity.STEADY, "links"),
-    "costs": ([capacity.BENCHMARK], costs_text),
+    "fleet": planned(capacity.layout_table),
+    "clients": planned(capacity.client_table),
+    "alternatives": planned(capacity.alternative_table),
+    "idle": extrapolated(capacity.idle_table),
+    "prices": ([STEADY], prices_text),
 }
 """The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
 

@@ -85,9 +85,12 @@ class Results(msgspec.Struct):
         """The results that have the setup of the file."""
         return {name: result for name, result in self.benchmarks.items() if result.earlier_setup is None}
 
+    def setup_of(self, name: str) -> Setup:
+        return self.benchmarks[name].earlier_setup or self.setup
+
     def label(self, *names: str) -> str:
         """Return the release and the machine of these benchmarks."""
-        return " ".join(dict.fromkeys((self.benchmarks[name].earlier_setup or self.setup).label for name in names))
+        return " ".join(dict.fromkeys(self.setup_of(name).label for name in names))
 
     def continued_with(self, setup: Setup) -> Results:
         """Return these results in a file with another setup. Each keeps the setup that it ran with."""

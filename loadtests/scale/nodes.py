@@ -2,17 +2,12 @@
 
 The client acquires many names at once and then releases them. The size of these waves is fixed, so that the log entries
 have about the same size however many nodes share the machine's cores.
-
-If every node costs as much as the busiest one and may use half a core, a million operations per second need twice as
-many node processes as the busiest node's microseconds times the number of nodes. Plan with the capacity model instead,
-because its steady load has smaller entries.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 import statistics
 import time
 from collections import Counter
@@ -25,7 +20,6 @@ import holdfast
 from holdfast.admin import Admin
 from holdfast.cluster import LocalCluster, Shape
 from holdfast_cli.bench.work import OPERATIONS_PER_CYCLE
-from loadtests.capacity import Plan
 from loadtests.harness.cpu import CpuMeter, with_children
 from loadtests.harness.tables import numbers, table_of
 
@@ -48,11 +42,6 @@ class Level(msgspec.Struct, frozen=True):
     """The cores that one idle node uses."""
 
     @property
-    def nodes_for_a_million(self) -> int:
-        """The node processes for a million operations per second, if each costs as much as the busiest one here."""
-        return math.ceil(max(self.cpu_us) * self.nodes / Plan().busy)
-
-    @property
     def row(self) -> list[str]:
         total, busiest = sum(self.cpu_us), max(self.cpu_us)
         return [
@@ -64,7 +53,6 @@ class Level(msgspec.Struct, frozen=True):
             f"{self.operations_per_s:,}",
             f"{self.operations_per_entry:.0f}",
             f"{100 * self.idle_cores:.1f} %",
-            str(self.nodes_for_a_million),
         ]
 
 
@@ -76,7 +64,7 @@ class Spreading(msgspec.Struct, frozen=True):
     def table(self) -> Table:
         table = table_of(f"Each node's CPU time per operation of a cluster with {self.groups} groups", [])
         numbers(table, ("nodes", "mean node, µs", "busiest node, µs", "its share", "all nodes, µs", "operations/s"))
-        numbers(table, ("operations per entry", "idle node, of a core", "nodes for a million operations/s"))
+        numbers(table, ("operations per entry", "idle node, of a core"))
         for level in self.levels:
             table.add_row(*level.row)
         return table

@@ -1,1 +1,1 @@
-"""The steady load: batches at random times on a full lock table."""
+"""The steady load: calls of independent clients at random times, on a full lock table."""

@@ -1,109 +1,87 @@
-"""Measure the servers' CPU time per operation while batches arrive at random times and many locks are held.
+"""Measure each role's CPU time per operation while calls arrive at random times and many locks are held.
 
 Run ``python -m loadtests.steady``. docs/reference/benchmark-methods.md describes the method. The exit code is 1 if a
-cluster has rejected more than 1 % of a load, because an overloaded group has larger and cheaper entries.
+cluster was overloaded, because an overloaded group has larger and cheaper entries.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
+import contextlib
 import gc
-import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import uvloop
 
-from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S
-from loadtests.harness.cpu import CpuMeter
+from holdfast.cluster import Shape
 from loadtests.harness.tables import show
 from loadtests.harness.workers import RunFailed
-from loadtests.interfaces.services import Build, Service, holdfast_clusters
 
-from .load import Case, Load
-from .results import Turn, cost_table, operations_of, ratio_table
+from .cases import ONE_GROUP, PUBLISHED, SYNTAX, Case, parse_case
+from .leader import leader_table
+from .results import Turn, cost_table, is_overloaded, ratio_table
+from .stage import Schedule, stage_of, take_turns
 
-CASES = [
-    *(Case(rate, 10, has_waiters) for rate in (15_000, GROUP_OPERATIONS_PER_S) for has_waiters in (False, True)),
-    Case(2_000, 1, has_waiters=True),
-]
-REJECTED_MAX = 0.01
-
-
-def parse_case(text: str) -> Case:
-    if not (found := re.fullmatch(r"([1-9]\d*):([1-9]\d{0,2})(:waiters)?", text)):
-        raise argparse.ArgumentTypeError(f"a load must be RATE:BATCH or RATE:BATCH:waiters, got {text}")
-    return Case(int(found[1]), int(found[2]), bool(found[3]))
+SCHEDULE_HELP = {
+    "held": "number of held locks",
+    "turns": "turns of each load",
+    "seconds": "length of a turn",
+    "warm_up": "seconds of load before each turn",
+}
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m loadtests.steady", description=__doc__)
     parser.add_argument(
-        "cases", nargs="*", type=parse_case, default=CASES, metavar="RATE:BATCH[:waiters]",
-        help="operations per second and per batch (default: the published loads)",
+        "cases", nargs="*", type=parse_case, metavar=SYNTAX,
+        help="operations per second and per call (default: the published loads, and the highest rate of one leader)",
     )  # fmt: skip
-    parser.add_argument("--held", type=int, default=120_000, help="number of held locks (default: %(default)s)")
-    parser.add_argument("--turns", type=int, default=10, help="turns of each load (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=3.0, help="length of a turn (default: %(default)s)")
-    parser.add_argument(
-        "--warm-up", type=float, default=1.0, help="seconds of load before each turn (default: %(default)s)"
-    )
+    parser.add_argument("--groups", type=int, default=1, help="shard groups for the given loads (default: %(default)s)")
+    for name, default in Schedule()._asdict().items():
+        text = f"{SCHEDULE_HELP[name]} (default: {default})"
+        parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default, help=text)
     parser.add_argument("--baseline", type=Path, metavar="PACKAGES", help="compare with the build in this directory")
     options = parser.parse_args(words)
-    if min(options.held, options.turns, options.seconds, options.warm_up) <= 0:
+    options.schedule = Schedule(*(getattr(options, name) for name in Schedule._fields))
+    if min(options.groups, *options.schedule) <= 0:
         parser.error("all values must be above 0")
+    if options.baseline:
+        folders = [Path(each).resolve() for each in str(options.baseline).split(":")]
+        if not any((folder / "holdfast_shard").is_dir() for folder in folders):
+            parser.error(f"--baseline must contain the package holdfast_shard, got {options.baseline}")
+        options.baseline = Path(":".join(map(str, folders)))
     return options
 
 
-async def take_turn(service: Service, load: Load, case: Case, options: argparse.Namespace) -> Turn:
-    await load.run(case, options.warm_up)
-    first_entry = service.log_entries()
-    router, nodes = CpuMeter(service.routers), CpuMeter(service.nodes)
-    tally = await load.run(case, options.seconds)
-    router_s, nodes_s = router.seconds(), nodes.seconds()
-    return Turn(tally, load.held, service.log_entries() - first_entry, router_s, nodes_s)
-
-
-async def measure(services: Sequence[Service], options: argparse.Namespace) -> list[dict[Case, list[Turn]]]:
-    """Return the turns of each cluster. The loads and the clusters alternate, so that noise affects all alike."""
-    loads = [Load(options.held) for _ in services]
-    turns: list[dict[Case, list[Turn]]] = [{case: [] for case in options.cases} for _ in services]
-    sides = list(zip(services, loads, turns, strict=True))
-    await asyncio.gather(
-        *(load.start(each.address("sdk"), each.environment["HOLDFAST_API_KEY"]) for each, load, _ in sides)
-    )
-    for _ in range(options.turns):
-        for case in options.cases:
-            for service, load, taken in sides:
-                taken[case].append(await take_turn(service, load, case, options))
-        sides.reverse()
-    for load in loads:
-        load.close()
-    return turns
-
-
-def is_overloaded(turns: Sequence[Turn]) -> bool:
-    return sum(turn.tally.rejected for turn in turns) > REJECTED_MAX * operations_of(turns)
+async def measure(options: argparse.Namespace) -> bool:
+    """Run the loads and show their tables. Return whether all clusters have carried them."""
+    builds, schedule = [None, *filter(None, [options.baseline])], options.schedule
+    sides: list[dict[tuple[int, Case], list[Turn]]] = [{} for _ in builds]
+    leaders = []
+    for shape, cases in ({Shape(groups=options.groups): options.cases} if options.cases else PUBLISHED).items():
+        async with contextlib.AsyncExitStack() as stack:
+            stages = [await stack.enter_async_context(stage_of(shape, cases, schedule.held, each)) for each in builds]
+            for side, taken in zip(sides, await take_turns(stages, cases, schedule), strict=True):
+                side |= {(shape.groups, case): turns for case, turns in taken.items()}
+            if shape == ONE_GROUP and not options.cases:
+                leaders.append(await leader_table(stages[0], schedule))
+    ours, *baseline = sides
+    show(cost_table(ours), *leaders)
+    for each in baseline:
+        show(cost_table(each, "The baseline"), ratio_table(ours, each))
+    return not any(is_overloaded(turns) for side in sides for turns in side.values())
 
 
 def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
-    builds = [
-        Build(packages, Path()) for packages in (None, *([options.baseline.resolve()] if options.baseline else ()))
-    ]
-    gc.disable()  # The collector's pauses would bunch the batches.
+    gc.disable()  # The collector's pauses would bunch the calls.
     try:
-        with holdfast_clusters(builds, has_tls=False, has_one_group=True) as clusters:
-            turns, *baseline = uvloop.run(measure(clusters[False], options))
+        if not uvloop.run(measure(options)):
+            sys.exit("a cluster was overloaded: stop other programs, or choose a lower rate")
     except RunFailed as error:
         sys.exit(f"error: {error}")
-    show(cost_table(turns))
-    for each in baseline:
-        show(cost_table(each, "The baseline"), ratio_table(turns, each))
-    if any(is_overloaded(each) for side in (turns, *baseline) for each in side.values()):
-        sys.exit("a cluster was overloaded: stop other programs, or choose a lower rate")
 
 
 if __name__ == "__main__":

@@ -1,190 +1,124 @@
-"""Generates the steady load for one group. It uses the frame protocol directly, so that it takes little CPU."""
+"""Generates the steady load. It is an open load: a slow response delays no later call."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import random
 import time
-from collections import deque
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import TypeVar
 
-import msgspec
+from .cases import Case, Interface
+from .lines import TIMEOUT_S, AgentLine, HttpLine, Line, RedisLine, SdkLine, Tally
 
-from holdfast_common.protocol.frames import Kind, OperationBatch, Status, decode_answers, encode
-from holdfast_common.protocol.limits import PROTOCOL_VERSION
-from holdfast_common.protocol.messages import Hello, Msg, Request, Role, decode_refusal
-from holdfast_common.protocol.stream import Connection
-from holdfast_common.protocol.text.addresses import split_address
-from loadtests.harness.workers import RunFailed
-
-GROUP = 1
-CONNECTIONS = 40
-TIMEOUT_S = 30
-TTL_MS = 600_000
-"""The TTL of a held lock, which outlasts the turns of the other loads."""
-ABANDONED = 0.01
-"""The fraction of the acquiring batches whose locks are never released, and expire after ``ABANDONED_TTL_MS``."""
-ABANDONED_TTL_MS = 1000
-WAITER_EVERY_S = 0.2
-FILLING_BATCH = 100
+CONNECTIONS = 48
+HAND_OVERS_PER_S = 2
+"""The rate of hand-overs in each group through each router. A router remembers waiters for a second."""
+HAND_OVERS_MAX = 0.01
+"""The most hand-overs per operation. At a rate at which this applies, a router delays no writes anyway."""
+LOOP_RESOLUTION_S = 0.001
+_LineT = TypeVar("_LineT", bound=Line)
+SINGLE_LINES: dict[Interface, Callable[[str], Line]] = {
+    Interface.AGENT: AgentLine,
+    Interface.HTTP: HttpLine,
+    Interface.REDIS: RedisLine,
+}
 
 
-class Case(NamedTuple):
-    """A load. With ``has_waiters``, a lock is handed over every ``WAITER_EVERY_S``."""
-
-    operations_per_s: int
-    per_batch: int
-    has_waiters: bool
-
-
-class _Sent(NamedTuple):
-    kind: Kind
-    names: list[str]
-    tokens: list[int]
-    ttl_ms: int
-    first_seq: int
-    at: float
-
-
-class Tally:
-    """The results of the batches that have ended."""
-
-    def __init__(self) -> None:
-        self.operations = self.rejected = 0
-        self.latencies_s: list[float] = []
-
-
-class _Line:
-    """One connection with one client, which releases its own locks in the order in which it got them."""
-
-    def __init__(self, tally: Tally) -> None:
-        self.tally = tally
-        self.held: deque[tuple[str, int]] = deque()
-        self.unanswered: dict[int, _Sent] = {}
-        self.error: Exception | None = None
-        self.client = 0
-        self._next_seq = 0
-        self._requests = itertools.count(2)
-        self.connection = Connection(self._on_message, self._on_closed)
-
-    async def open(self, address: str, key: str) -> None:
-        await asyncio.get_running_loop().create_connection(lambda: self.connection, *split_address(address))
-        self.connection.send(Msg.HELLO, 0, 1, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=key, agent="loadtest")))
-
-    def release(self, count: int) -> None:
-        names, tokens = zip(*(self.held.popleft() for _ in range(count)), strict=True)
-        self.send(Kind.RELEASE, list(names), tokens=list(tokens))
-
-    def send(
-        self, kind: Kind, names: list[str], *, tokens: list[int] | None = None, ttl_ms: int = 0, wait_ms: int = 0
-    ) -> None:
-        count, request, first = len(names), next(self._requests), self._next_seq
-        zeros, self._next_seq = [0] * count, first + count
-        sent = self.unanswered[request] = _Sent(kind, names, tokens or zeros, ttl_ms, first, time.perf_counter())
-        watermark = next(iter(self.unanswered.values())).first_seq
-        batch = OperationBatch(
-            self.client, watermark, bytes([kind]) * count, list(range(first, first + count)), names, zeros,
-            sent.tokens, [ttl_ms] * count, [wait_ms] * count, {},
-        )  # fmt: skip
-        self.connection.send(Msg.OPS, GROUP, request, encode(Request(1000 * TIMEOUT_S, msgspec.Raw(encode(batch)))))
-
-    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        assert body is not None
-        if kind == Msg.TABLE and not self._next_seq:
-            self.send(Kind.REGISTER, [""])
-        elif kind == Msg.ANSWERS:
-            self._on_answers(self.unanswered.pop(request), body)
-        elif kind == Msg.REFUSED and request in self.unanswered:
-            self._on_rejected(self.unanswered.pop(request))
-        elif kind == Msg.REFUSED:
-            self.error = decode_refusal(body).error()
-
-    def _on_answers(self, sent: _Sent, body: bytes) -> None:
-        answers = decode_answers(body)
-        if answers.statuses.translate(None, bytes([Status.OK, Status.QUEUED])):
-            self.error = RunFailed(f"every {sent.kind.name} must succeed, got the statuses {list(answers.statuses)}")
-        elif sent.kind == Kind.REGISTER:
-            self.client = answers.tokens[0]
-        elif sent.ttl_ms == TTL_MS:
-            self.held += zip(sent.names, answers.tokens, strict=True)
-        self.tally.operations += len(sent.names)
-        self.tally.latencies_s.append(time.perf_counter() - sent.at)
-
-    def _on_rejected(self, sent: _Sent) -> None:
-        self.tally.rejected += len(sent.names)
-        if sent.kind == Kind.RELEASE:
-            self.held.extendleft(zip(sent.names, sent.tokens, strict=True))
-
-    def _on_closed(self, connection: Connection, error: Exception | None) -> None:
-        self.error = self.error or error or RunFailed("the router has closed a connection")
+async def sleep_until(due_at: float) -> None:
+    """Let the event loop run, and return at ``due_at``. Its own timers would bunch the calls of each millisecond."""
+    await asyncio.sleep(0)
+    while due_at - time.perf_counter() > 1.5 * LOOP_RESOLUTION_S:
+        await asyncio.sleep(LOOP_RESOLUTION_S)
+    if (early_s := due_at - time.perf_counter()) > 0:
+        time.sleep(early_s)  # noqa: ASYNC251 - responses wait for at most 1.5 ms
 
 
 class Load:
-    """Keeps about ``held`` locks held. It is an open load: a slow response delays no later batch."""
+    """Keeps about ``held`` locks held, over the SDK's protocol."""
 
-    def __init__(self, held: int) -> None:
-        self._held_per_line = held // CONNECTIONS
-        self._lines = [_Line(Tally()) for _ in range(CONNECTIONS)]
-        self._numbers = itertools.count()
+    def __init__(self, addresses: Mapping[Interface, Sequence[str]], key: str, held: int) -> None:
+        self._addresses, self._key, self._held = addresses, key, held
         self._random = random.Random(0)
+        self._sdk_lines: list[list[SdkLine]] = []
+        """The connections to each router."""
+        self._lines: dict[Interface, Sequence[Sequence[Line]]] = {Interface.SDK: self._sdk_lines}
 
     @property
     def held(self) -> int:
-        return sum(len(line.held) for line in self._lines)
+        return sum(line.held for lines in self._sdk_lines for line in lines)
 
-    async def start(self, address: str, key: str) -> None:
-        """Connect, and fill the lock table."""
-        for line in self._lines:
-            await line.open(address, key)
-            await self._settle([line])
-            while (missing := self._held_per_line - len(line.held)) > 0:
-                line.send(Kind.ACQUIRE, self._new_names(min(missing, FILLING_BATCH)), ttl_ms=TTL_MS)
-                await self._settle([line])
+    async def start(self) -> None:
+        """Connect to every router, and fill the lock table."""
+        held = self._held // CONNECTIONS
+        self._sdk_lines += await self._open(Interface.SDK, lambda key: SdkLine(key, held, self._random))
+        for lines in zip(*self._sdk_lines, strict=True):
+            while sum(line.fill() for line in lines):
+                await _settle(lines)
+
+    @contextlib.asynccontextmanager
+    async def connected(self, interface: Interface) -> AsyncIterator[None]:
+        """Keep connections of this interface open during the block. A router would close them between their turns."""
+        if interface in self._lines:
+            yield
+            return
+        self._lines[interface] = await self._open(interface, SINGLE_LINES[interface])
+        yield
+        for line in itertools.chain(*self._lines.pop(interface)):
+            line.close()
 
     async def run(self, case: Case, seconds: float) -> Tally:
-        """Send batches at random times, and return their results when all have ended."""
-        tally = Tally()
-        for line in self._lines:
+        """Make calls as a Poisson process, and return their results when all have ended."""
+        tally, callers = Tally(), [line for lines in self._lines[case.interface][: case.routers] for line in lines]
+        for line in self._all_lines():
             line.tally = tally
-        batch_at = waiter_at = began = time.perf_counter()
-        while batch_at < began + seconds:
-            if (early_s := batch_at - time.perf_counter()) > 0:
-                await asyncio.sleep(max(early_s, 0.001))  # The loop would round a shorter time to 0, and spin.
-            if case.has_waiters and waiter_at <= batch_at:
-                self._hand_over()
-                waiter_at += WAITER_EVERY_S
-            self._send_batch(self._random.choice(self._lines), case.per_batch)
-            batch_at += self._random.expovariate(case.operations_per_s / case.per_batch)
-        await self._settle(self._lines)
+        places = [(lines, group) for lines in self._sdk_lines[: case.routers] for group in lines[0].clients]
+        # A hand-over is two of the load's operations.
+        hand_overs_per_s = (
+            min(HAND_OVERS_PER_S * len(places), HAND_OVERS_MAX * case.operations_per_s) * case.has_waiters
+        )
+        calls_per_s = (case.operations_per_s - 2 * hand_overs_per_s) / case.at_once
+        next_place = itertools.cycle(places)
+        call_at = began = time.perf_counter()
+        hand_over_at = began if hand_overs_per_s else began + seconds
+        while (due_at := min(call_at, hand_over_at)) < began + seconds:
+            await sleep_until(due_at)
+            if hand_over_at <= call_at:
+                lines, group = next(next_place)
+                self._random.choice(lines).hand_over(group, due_at)
+                hand_over_at += 1 / hand_overs_per_s
+            else:
+                if (caller := self._random.choice(callers)).error:
+                    raise caller.error
+                caller.call(case.at_once, due_at)
+                call_at += self._random.expovariate(calls_per_s)
+        await _settle(self._all_lines())
         return tally
 
     def close(self) -> None:
-        for line in self._lines:
-            line.connection.close()
+        for line in self._all_lines():
+            line.close()
 
-    def _send_batch(self, line: _Line, size: int) -> None:
-        if len(line.held) > max(self._held_per_line, size):
-            line.release(size)
-        else:
-            ttl_ms = ABANDONED_TTL_MS if self._random.random() < ABANDONED else TTL_MS
-            line.send(Kind.ACQUIRE, self._new_names(size), ttl_ms=ttl_ms)
+    async def _open(self, interface: Interface, new_line: Callable[[str], _LineT]) -> list[list[_LineT]]:
+        addresses = self._addresses[interface]
+        opened = [[new_line(self._key) for _ in range(CONNECTIONS // len(addresses))] for _ in addresses]
+        for address, lines in zip(addresses, opened, strict=True):
+            for line in lines:
+                await line.open(address)
+                await _settle([line])
+        return opened
 
-    def _hand_over(self) -> None:
-        """Wait for a held lock, and release it. One connection does both, so that the waiter arrives first."""
-        line = self._random.choice(self._lines)
-        if line.held:
-            line.send(Kind.ACQUIRE, [line.held[0][0]], ttl_ms=ABANDONED_TTL_MS, wait_ms=ABANDONED_TTL_MS)
-            line.release(1)
+    def _all_lines(self) -> list[Line]:
+        return [line for servers in self._lines.values() for lines in servers for line in lines]
 
-    def _new_names(self, count: int) -> list[str]:
-        return [f"orders/{next(self._numbers):013d}" for _ in range(count)]
 
-    async def _settle(self, lines: list[_Line]) -> None:
-        """Wait until the lines are registered and have all their responses."""
-        async with asyncio.timeout(2 * TIMEOUT_S):
-            while not any(line.error for line in lines) and any(line.unanswered or not line.client for line in lines):
-                await asyncio.sleep(0.001)
-        for line in lines:
-            if line.error is not None:
-                raise line.error
+async def _settle(lines: Sequence[Line]) -> None:
+    """Wait until the lines have all their responses."""
+    async with asyncio.timeout(2 * TIMEOUT_S):
+        while not any(line.error for line in lines) and any(line.is_waiting for line in lines):
+            await asyncio.sleep(LOOP_RESOLUTION_S)
+    for line in lines:
+        if line.error is not None:
+            raise line.error

@@ -1,4 +1,4 @@
-"""Adds up the turns of the steady load, and shows them as tables."""
+"""Adds up the turns of the steady load, and converts the sums to tables and back."""
 
 from __future__ import annotations
 
@@ -8,64 +8,128 @@ from typing import NamedTuple
 
 from rich.table import Table
 
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import Recorded, numbers, table_of
 
-from .load import Case, Tally
+from .cases import Case, Interface
+from .lines import Tally
 
 TITLE = "Steady load"
-RATE, BATCH, PER_ENTRY = "operations/s", "per batch", "per entry"
-ROUTER_US, NODES_US = "CPU µs: router", "three nodes"
+REJECTED_MAX = 0.01
+MEDIAN_S_MAX = 0.05
+"""The median latency above which a load counts as not carried."""
+CASE_COLUMNS = ("groups", "routers", "operations/s", "at once")
+SIZE_COLUMNS = ("per batch", "per request", "per entry", "per sync")
+CPU_COLUMNS = ("clients", "agent", "CPU µs: routers", "nodes", "the leader")
 
 
 class Turn(NamedTuple):
-    """One turn of one load. The times are CPU times."""
+    """One turn of one load. The times are CPU times, and ``nodes_s`` includes ``leader_s``."""
 
     tally: Tally
     held: int
-    entries: int
-    router_s: float
+    requests: float
+    entries: float
+    syncs: float
+    clients_s: float
+    agent_s: float
+    routers_s: float
     nodes_s: float
+    leader_s: float
 
 
-def operations_of(turns: Sequence[Turn]) -> int:
-    return max(sum(turn.tally.operations for turn in turns), 1)
+class Measured(NamedTuple):
+    """The means of one load: the operations in each unit of work, and each role's CPU time per operation.
+
+    ``per_batch`` describes the clients' messages. ``leader_us`` is 0 in a cluster with several groups.
+    """
+
+    case: Case
+    groups: int
+    per_batch: float
+    per_request: float
+    per_entry: float
+    per_sync: float
+    clients_us: float
+    agent_us: float
+    routers_us: float
+    nodes_us: float
+    leader_us: float
+
+    @classmethod
+    def of(cls, case: Case, groups: int, turns: Sequence[Turn]) -> Measured:
+        """Return the means of the turns. A median would leave out the snapshots."""
+        operations = max(sum(turn.tally.operations for turn in turns), 1)
+        totals = [sum(each) for each in zip(*((turn.tally.messages, *turn[2:]) for turn in turns), strict=True)]
+        sizes = [operations / max(count, 1) for count in totals[: len(SIZE_COLUMNS)]]
+        return cls(case, groups, *sizes, *(1e6 * used_s / operations for used_s in totals[len(SIZE_COLUMNS) :]))
+
+    @property
+    def servers_us(self) -> float:
+        return self.routers_us + self.nodes_us
 
 
-def server_us(turns: Sequence[Turn]) -> float:
-    """Return the mean CPU time of an operation. A median would leave out the snapshots."""
-    return 1e6 * sum(turn.router_s + turn.nodes_s for turn in turns) / operations_of(turns)
+def latency_s(turns: Sequence[Turn], percent: int) -> float:
+    latencies_s = sorted(each for turn in turns for each in turn.tally.latencies_s) or [0.0]
+    return latencies_s[len(latencies_s) * percent // 100]
 
 
-def cost_table(turns: Mapping[Case, Sequence[Turn]], title: str = TITLE) -> Table:
+def is_overloaded(turns: Sequence[Turn]) -> bool:
+    rejected, done = sum(turn.tally.rejected for turn in turns), sum(turn.tally.operations for turn in turns)
+    return rejected > REJECTED_MAX * done or latency_s(turns, 50) > MEDIAN_S_MAX
+
+
+Turns = Mapping[tuple[int, Case], Sequence[Turn]]
+"""The turns of each load, by the number of groups in its cluster."""
+
+
+def _case_table(title: str) -> Table:
+    table = table_of(title, ["interface", "waiters"])
+    numbers(table, CASE_COLUMNS)
+    return table
+
+
+def _case_cells(groups: int, case: Case) -> list[str]:
+    counts = groups, case.routers, case.operations_per_s, case.at_once
+    return [case.interface, "yes" if case.has_waiters else "no", *(f"{each:,}" for each in counts)]
+
+
+def cost_table(turns: Turns, title: str = TITLE) -> Table:
     held = statistics.median(turn.held for each in turns.values() for turn in each)
-    table = table_of(f"{title} on one group that holds {round(held, -3):,.0f} locks", ["waiters"])
-    numbers(table, (RATE, BATCH, PER_ENTRY, ROUTER_US, NODES_US, "p50 ms", "p99 ms", "rejected"))
-    for case, each in turns.items():
+    table = _case_table(f"{title} on three nodes that hold {round(held, -3):,.0f} locks")
+    numbers(table, SIZE_COLUMNS, CPU_COLUMNS, ("p50 ms", "p99 ms", "rejected"))
+    for (groups, case), each in turns.items():
+        means = Measured.of(case, groups, each)[2:]
         table.add_row(
-            "yes" if case.has_waiters else "no", f"{case.operations_per_s:,}", str(case.per_batch), *_figures(each)
+            *_case_cells(groups, case),
+            *(f"{size:.2f}" for size in means[: len(SIZE_COLUMNS)]),
+            *(f"{used_us:,.1f}" if used_us else "" for used_us in means[len(SIZE_COLUMNS) :]),
+            *(f"{1e3 * latency_s(each, percent):.1f}" for percent in (50, 99)),
+            f"{sum(turn.tally.rejected for turn in each):,}",
         )
     return table
 
 
-def _figures(turns: Sequence[Turn]) -> list[str]:
-    operations = operations_of(turns)
-    latencies_s = sorted(each for turn in turns for each in turn.tally.latencies_s) or [0.0]
-    return [
-        f"{operations / sum(turn.entries for turn in turns):.1f}",
-        f"{1e6 * sum(turn.router_s for turn in turns) / operations:.1f}",
-        f"{1e6 * sum(turn.nodes_s for turn in turns) / operations:.1f}",
-        *(f"{1e3 * latencies_s[len(latencies_s) * percent // 100]:.1f}" for percent in (50, 99)),
-        f"{sum(turn.tally.rejected for turn in turns):,}",
-    ]
+def measured_in(table: Recorded) -> list[Measured]:
+    """Return the rows of a recorded :func:`cost_table`."""
+    found = []
+    for interface, waiters, *cells in table.rows:
+        values = dict(zip(table.columns[2:], (float(cell.replace(",", "") or 0) for cell in cells), strict=True))
+        groups, routers, rate, at_once = (int(values[column]) for column in CASE_COLUMNS)
+        case = Case(rate, at_once, waiters == "yes", Interface(interface), routers)
+        found.append(Measured(case, groups, *(values[column] for column in (*SIZE_COLUMNS, *CPU_COLUMNS))))
+    return found
 
 
-def ratio_table(turns: Mapping[Case, Sequence[Turn]], baseline: Mapping[Case, Sequence[Turn]]) -> Table:
-    table = table_of("Server CPU per operation, divided by the baseline's", ["waiters"])
-    numbers(table, (RATE, BATCH, "ratio", "median of the turns"))
-    for case, each in turns.items():
-        ratios = [server_us([new]) / server_us([old]) for new, old in zip(each, baseline[case], strict=True)]
-        table.add_row(
-            "yes" if case.has_waiters else "no", f"{case.operations_per_s:,}", str(case.per_batch),
-            f"{server_us(each) / server_us(baseline[case]):.2f}", f"{statistics.median(ratios):.2f}",
-        )  # fmt: skip
+def ratio_table(turns: Turns, baseline: Turns) -> Table:
+    table = _case_table("CPU time per operation, divided by the baseline's")
+    numbers(table, ("servers", "median of the turns", "routers", "nodes"))
+    for (groups, case), ours in turns.items():
+        theirs = baseline[groups, case]
+        new, old = (Measured.of(case, groups, each) for each in (ours, theirs))
+        by_turn = statistics.median(
+            Measured.of(case, groups, [one]).servers_us / Measured.of(case, groups, [other]).servers_us
+            for one, other in zip(ours, theirs, strict=True)
+        )
+        ratios = new.servers_us / old.servers_us, by_turn, new.routers_us / old.routers_us, new.nodes_us / old.nodes_us
+        table.add_row(*_case_cells(groups, case), *(f"{ratio:.2f}" for ratio in ratios))
     return table

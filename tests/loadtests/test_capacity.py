@@ -2,150 +2,229 @@
 
 from __future__ import annotations
 
+import random
+import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from holdfast.cluster import Shape
 from holdfast_cli.bench import Mode, Report, Spec
 from holdfast_cli.bench.report import CpuPerCycle, Machine
 from holdfast_cli.bench.work import ServerWork
-from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S
-from loadtests import capacity
-from loadtests.bench import cycle_tables
-from loadtests.capacity import Cost, Costs, Load, Plan, Point
+from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S, NODES_MAX
+from loadtests.bench import CYCLES
 from loadtests.capacity import __main__ as command
+from loadtests.capacity import check, fitting, tables
+from loadtests.capacity.layouts import DEPLOYED, Layout, Links, Plan, Planner
+from loadtests.capacity.model import REPLICAS, Clients, Model, Prices, Timing, batches_per_call, gathered
 from loadtests.harness.tables import Recorded
 from loadtests.measure import pages
-from loadtests.measure.results import ROOT, Result, Results
+from loadtests.measure.results import ROOT, Results
+from loadtests.steady.cases import PUBLISHED, Case, Interface
+from loadtests.steady.results import Measured
 
-LOAD = Load(has_waiters=True, operations_per_s=5000, per_batch=10, per_entry=20, router_us=25, nodes_us=120)
-COSTS = Costs(Cost(7, 70), Cost(0.6, 140), Cost(6, 750))
-
-
-def point(at_once: int) -> Point:
-    """Return a measurement that matches ``COSTS`` exactly. Its costs are per cycle, which is two operations."""
-    together = at_once / 4
-    client, router, nodes = (2 * cost.of(together) for cost in (COSTS.client, COSTS.router, COSTS.nodes))
-    return Point(together, client, router, nodes)
-
-
-MEASURED = [point(at_once) for at_once in (4, 64, 1024)]
-
-
-def test_fitted_model_separates_the_cost_per_operation_from_the_cost_per_log_entry() -> None:
-    found = capacity.costs_of(MEASURED)
-    for tier, made in ((found.client, COSTS.client), (found.router, COSTS.router), (found.nodes, COSTS.nodes)):
-        assert tier.each == pytest.approx(made.each)
-        assert tier.batch == pytest.approx(made.batch)
-        assert tier.of(10) == pytest.approx(made.each + made.batch / 10)
+US = 1e-6
+ROUTER = Prices(operation=2 * US, batch=60 * US, request=200 * US, second=0.01)
+MODEL = Model(
+    Timing(0.0015, 0.2, 0.4),
+    generator=Prices(operation=5 * US, batch=50 * US),
+    routers=dict.fromkeys(Interface, ROUTER) | {Interface.HTTP: ROUTER._replace(operation=400 * US, batch=0)},
+    replica=Prices(operation=15 * US, batch=12 * US, entry=100 * US, sync=150 * US, second=0.02),
+    leader=Prices(batch=20 * US, request=80 * US, entry=200 * US),
+)
+PLANNER = Planner(MODEL, Links(), Links())
 
 
-def test_fleet_has_enough_cores_for_its_operations() -> None:
-    fleet = capacity.fleet(LOAD, Plan(cores=8), 1e5)
-    assert (fleet.groups, fleet.nodes, fleet.routers, fleet.machines) == (20, 24, 5, 4), "cores are half busy"
-    assert fleet.syncs_per_machine_s == pytest.approx(1e5 / 20 * 3 / 4)
-    assert fleet.memory_gb_per_machine == pytest.approx((29 * Plan().process_mb / 1e3 + 1.05) / 4), "500,000 locks"
+def measured(shape: Shape, case: Case) -> Measured:
+    """Return the measurement that matches ``MODEL`` exactly."""
+    found, rate = MODEL.on_one_machine(shape, case, cores=2), case.operations_per_s
+    sizes = [found.work.operations / each for each in found.work[1:]]
+    leader = found.nodes / REPLICAS + MODEL.leader.cores(found.work, 2 / 3) if shape.groups == 1 else 0.0
+    used_us = [cores / rate / US for cores in (found.clients, 0.0, found.routers, found.nodes, leader)]
+    return Measured(case, shape.groups, *sizes, rate / found.syncs / REPLICAS, *used_us)
 
 
-def test_plan_uses_the_dearest_load_of_its_kind(monkeypatch: pytest.MonkeyPatch) -> None:
-    cheap, single = Load(False, 15_000, 10, 90, 10, 50), Load(True, 2000, 1, 2, 100, 300)
-    monkeypatch.setattr(capacity, "loads_of", lambda _: [cheap, LOAD, single])
-    assert capacity.planned_load(Results.load()) == LOAD
-    assert capacity.planned_load(Results.load(), is_batched=False) == single
+def test_fit_to_the_published_loads_recovers_a_model_for_other_layouts() -> None:
+    fitted = fitting.fit(tuple(measured(shape, case) for shape, cases in PUBLISHED.items() for case in cases), 2)
+    for shape, case in (*check.LAYOUTS.items(), (Shape(groups=2), Case(500, interface=Interface.HTTP))):
+        ours, true = (each.on_one_machine(shape, case, cores=2) for each in (fitted, MODEL))
+        assert (ours.routers, ours.nodes) == pytest.approx((true.routers, true.nodes), rel=0.05)
 
 
-def test_page_gives_the_same_advice_as_init() -> None:
-    page = (ROOT / "docs/operations/capacity.md").read_text()
-    assert f"one group for every {GROUP_OPERATIONS_PER_S:,} operations per second" in page
+def test_fitted_prices_are_never_negative() -> None:
+    assert fitting.least_squares([([1, 1], 2.0), ([1, 2], 1.0)])[1] == 0
 
 
-def test_rate_of_three_machines_is_the_highest_that_needs_no_fourth() -> None:
-    rate = capacity.rate_of_three_machines(LOAD, Plan())
-    assert [capacity.fleet(LOAD, Plan(), each).machines for each in (rate, 1.1 * rate)] == [3, 4]
+def test_call_is_split_into_a_batch_for_each_of_its_groups() -> None:
+    assert [round(batches_per_call(10, groups), 1) for groups in (1, 2, 40)] == [1, 2, 8.9]
 
 
-def test_idle_costs_are_extended_by_their_slopes_in_nodes_and_routers(monkeypatch: pytest.MonkeyPatch) -> None:
-    columns = ["nodes", "routers", "% of a core: meta leader", "other node", "router"]
-    rows = [[*map(str, (n, r, n + 2 * r, n, r))] for n in (3, 6) for r in (1, 4)]
-    results = Results(Results.load().setup, {"links": Result("", 0, [Recorded("", 0, columns, rows)])})
-    monkeypatch.setattr(capacity, "planned_load", lambda _: LOAD)
-    of = capacity.fleet(LOAD, Plan(), 1e6)
-    assert capacity.idle_table(results).endswith(f"| {of.nodes + 2 * of.routers} | {of.nodes} | {of.routers} |")
+@pytest.mark.parametrize("arrivals_per_s", [20, 200, 2000])
+def test_gathered_rate_matches_a_simulated_sender(arrivals_per_s: int) -> None:
+    chance, now, sent_at, messages = random.Random(0), 0.0, -1.0, 0
+    for _ in range(20_000):
+        now += chance.expovariate(arrivals_per_s)
+        if now > sent_at:
+            sent_at, messages = max(now, sent_at + 0.005), messages + 1
+    assert gathered(arrivals_per_s, 0.005) == pytest.approx(messages / now, rel=0.03)
 
 
-def test_smallest_fleet_has_three_nodes_and_two_routers() -> None:
-    fleet = capacity.fleet(LOAD, Plan(), 10.0)
-    assert (fleet.nodes, fleet.routers, fleet.machines) == (3, 2, 3)
+def test_agents_fill_their_batches_only_in_small_pools() -> None:
+    small, large = (MODEL.work(tables.AGENTS, 5000 * groups, groups, 3, 0.8) for groups in (2, 200))
+    assert small.operations / small.batches > 5
+    assert large.operations / large.batches < 1.1
 
 
-def report(at_once: int, total_us: float, processes: int = 1) -> Report:
-    work = ServerWork(at_once / 4, 0.5, 1.0, 1.0, 500.0)
-    cost = CpuPerCycle(10.0, 5.0, total_us, 15 + total_us)
-    return Report(
-        Spec(Mode.CYCLE, 1.0, at_once, processes), 10, 10.0, None, None, None, cost, work, {}, 3, 2,
-        Machine("a processor", 2, 4.0, "Linux", "3.11"), "abc", "today",
+def test_reserve_covers_the_lost_leaders_and_clients_but_no_further_follower() -> None:
+    def busiest(**prices: object) -> float:
+        free = MODEL._replace(routers={Interface.SDK: Prices()}, replica=Prices(), leader=Prices())
+        return max(Planner(free._replace(**prices), Links(), Links()).usage(Layout(3, 1, 1, 1, 6), 6000))
+
+    each = Prices(operation=100 * US)
+    assert busiest(replica=each) == pytest.approx(0.6)
+    assert busiest(leader=each) == busiest(routers={Interface.SDK: each}) == pytest.approx(0.3)
+
+
+def test_smallest_layout_carries_its_load_and_has_groups_to_grow() -> None:
+    layout, clusters = PLANNER.smallest(5e5)
+    assert clusters == 1
+    assert max(PLANNER.usage(layout, 5e5)) <= Plan().busy
+    assert layout.nodes + layout.routers < Plan().cores
+    assert layout.pools * layout.groups >= 2 * layout.machines * layout.nodes
+    assert PLANNER.fastest(layout.machines - 1)[1] < 5e5
+
+
+def test_tiny_load_gets_three_machines_with_one_node_and_router_each() -> None:
+    assert PLANNER.smallest(10) == (Layout(3, 1, 1, 1, 6), 1)
+
+
+def test_small_pools_carry_more_calls_than_one_pool() -> None:
+    any_pools = PLANNER._replace(clients=Clients(at_once=10))
+    one_pool = any_pools._replace(plan=Plan(pools_max=1))
+    assert one_pool.fastest(3)[0].pools == 1
+    assert any_pools.fastest(3)[1] > 1.2 * one_pool.fastest(3)[1]
+
+
+def test_load_beyond_the_limits_of_a_cluster_is_divided_among_several() -> None:
+    layout, clusters = PLANNER.smallest(1e7)
+    assert clusters > 1
+    assert layout.machines * layout.nodes <= NODES_MAX
+    assert max(PLANNER.usage(layout, 1e7 / clusters)) <= Plan().busy
+
+
+def test_idle_costs_are_extended_by_their_slopes_in_nodes_and_routers() -> None:
+    rows = [[*map(str, (nodes, routers, 1 + nodes + 2 * routers))] for nodes in (3, 6) for routers in (1, 4)]
+    links = Links.of(Recorded("", 0, ["nodes", "routers", "router"], rows), "router")
+    assert links.cores(Layout(5, 4, 1, 1, 20)) == pytest.approx(0.3)
+
+
+def test_published_predictions_are_those_of_the_present_model() -> None:
+    """A model that has changed since its check must be checked again, on new layouts."""
+    results = Results.load()
+    published = results.benchmarks[fitting.CHECK].table(check.TITLE).numbers(check.PREDICTED)
+    assert published == pytest.approx([sum(check.predict(results, *each)) for each in check.LAYOUTS.items()], abs=1)
+    assert PUBLISHED.keys().isdisjoint(check.LAYOUTS)
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        "docs/operations/capacity.md",
+        "docs/operations/deploy.md",
+        "docs/operations/kubernetes.md",
+        "docs/reference/cli.md",
+        "infra/helm/holdfast/values.yaml",
+        "infra/helm/holdfast/templates/NOTES.txt",
+    ],
+)
+def test_pages_and_chart_give_the_same_advice_as_init(file: str) -> None:
+    text = re.sub(r"[\s#*]+", " ", (ROOT / file).read_text())
+    assert f"for every {GROUP_OPERATIONS_PER_S:,} operations per second" in text
+    assert "at least one for every node" in text
+
+
+def test_first_layout_is_the_cluster_that_the_manual_founds() -> None:
+    for page in ("deploy", "kubernetes"):
+        text = (ROOT / f"docs/operations/{page}.md").read_text()
+        assert re.findall(r"holdfast init .*--groups (\d+)", text) == [str(DEPLOYED.groups)]
+
+
+def bench_file(folder: Path, callers: float, router_us: float, nodes_us: float) -> str:
+    cost = CpuPerCycle(10.0, router_us, nodes_us, 10 + router_us + nodes_us)
+    report = Report(
+        Spec(Mode.CYCLE, 1.0, int(callers), 1), 10, 10.0, None, None, None, cost, ServerWork(1.0, 0.5, 1.0, 1.0, 500.0),
+        {}, 3, 2, Machine("a processor", 2, 4.0, "Linux", "3.11"), "abc", "today",
     )  # fmt: skip
+    (file := folder / "bench.json").write_bytes(msgspec.json.encode([report]))
+    return str(file)
 
 
-def results_of(reports: list[Report]) -> Results:
-    tables = [Recorded.of(table) for table in cycle_tables(reports)]
-    return Results(Results.load().setup, {capacity.BENCHMARK: Result("", 0, tables)})
+def test_bench_scales_the_costs_to_its_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    saved = Results.load().benchmarks[fitting.BENCH].table(CYCLES)
+    callers, router_us, nodes_us = (saved.numbers(column)[0] for column in ("callers", "router", "nodes"))
+    machines = []
+    for words in ([], ["--bench", bench_file(tmp_path, callers, 3 * router_us, 2 * nodes_us)]):
+        command.main(["--operations-per-s", "3e5", *words])
+        printed = capsys.readouterr().out
+        machines.append(int(printed.splitlines()[2].split("|")[3]))
+    assert "routers by 3.00, and nodes by 2.00" in printed
+    assert machines[1] >= 1.8 * machines[0]
 
 
-def test_model_is_fitted_to_the_medians_of_one_client_process() -> None:
-    reports = [report(4, 100.0), report(4, 3000.0), report(4, 1100.0), report(64, 50.0), report(64, 1.0, processes=2)]
-    assert capacity.points_of(results_of(reports)) == [
-        Point(1.0, 10.0, 5.0, 1100.0),
-        Point(16.0, 10.0, 5.0, 50.0),
-    ]
+def test_bench_without_a_saved_concurrency_level_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match="one client process with one of"):
+        command.main(["--bench", bench_file(tmp_path, 7, 1.0, 1.0)])
 
 
-def test_slower_machine_needs_more_processes_and_groups() -> None:
-    slower = Costs(COSTS.client, Cost(1.8, 420), Cost(12, 1500))
-    load = capacity.on_other_machine(LOAD, COSTS, slower)
-    assert (load.operations_per_s, load.router_us, load.nodes_us) == pytest.approx((2500, 75, 240))
-
-
-def test_keep_stores_the_results_of_bench_and_updates_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench, page, file = tmp_path / "bench.json", tmp_path / "page.md", tmp_path / "results.json"
-    bench.write_bytes(msgspec.json.encode([report(4, 1100.0), report(64, 50.0)]))
-    page.write_text("<!-- results: costs -->\nold\n<!-- end -->\n")
+def test_keep_stores_the_results_of_bench_which_then_scale_no_other_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page, file = tmp_path / "page.md", tmp_path / "results.json"
+    page.write_text("<!-- results: bench -->\nold\n<!-- end -->\n")
     Results.load().save(file)
     monkeypatch.setattr(command, "FILE", file)
     monkeypatch.setattr(pages, "outdated", lambda _: [page])
-    command.main(["--bench", str(bench), "--keep"])
+    words = ["--operations-per-s", "1e3", "--bench", bench_file(tmp_path, 1, 300.0, 1100.0)]
+    command.main([*words, "--keep"])
     assert "commit abc, 2 cores of a processor" in page.read_text()
-    assert capacity.loads_of(Results.load(file)) == capacity.loads_of(Results.load())
+    assert fitting.measured_of(Results.load(file)) == fitting.measured_of(Results.load())
+    with pytest.raises(SystemExit, match="of one processor"):
+        command.main(words)
 
 
-def test_options_for_assumed_batch_sizes_are_accepted_with_a_note(capsys: pytest.CaptureFixture[str]) -> None:
-    command.main(["--per-section", "5", "--per-frame", "5", "--per-entry", "5", "--gather-ms", "5"])
-    assert "batch sizes are measured" in capsys.readouterr().err
+def test_options_of_earlier_releases_are_accepted(capsys: pytest.CaptureFixture[str]) -> None:
+    words = "--per-section 5 --per-frame 5 --per-entry 5 --gather-ms 5 --unbatched --busy 1 --cores 1 --bytes-each 80"
+    command.main([*words.split(), "--process-mb", "100", "--hold-s", "1", "--operations-per-s", "1e3"])
+    printed = capsys.readouterr()
+    assert "batch sizes are measured" in printed.err
+    assert "| 1,000 | 3 |" in printed.out
 
 
-@pytest.mark.parametrize("words", ["--operations-per-s 0", "--busy 2", "--bench /nowhere"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--operations-per-s 0",
+        "--operations-per-s 1e12",
+        "--busy 0.001",
+        "--hold-s nan",
+        "--busy 2",
+        "--growth 0.5",
+        "--bench /no",
+        "--interface http --at-once 2",
+    ],
+)
 def test_invalid_capacity_option_exits_with_an_error(words: str) -> None:
     with pytest.raises(SystemExit) as ended:
         command.main(words.split())
     assert ended.value.code not in (0, None)
 
 
-def test_bench_results_with_one_concurrency_level_are_rejected() -> None:
-    with pytest.raises(ValueError, match="at least 2 concurrency levels"):
-        capacity.points_of(results_of([report(4, 100.0)]))
-
-
-def test_first_command_on_the_capacity_page_runs() -> None:
-    line = next(
-        line
-        for line in (ROOT / "docs/operations/capacity.md").read_text().splitlines()
-        if line.startswith(".venv/bin/python -m")
-    )
-    words = [sys.executable, *shlex.split(line)[1:]]
-    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "| 1,000,000 |" in done.stdout
+def test_commands_on_the_capacity_page_run_and_mark_their_results(capsys: pytest.CaptureFixture[str]) -> None:
+    page = (ROOT / "docs/operations/capacity.md").read_text()
+    lines = re.findall(r"(?m)^\.venv/bin/python -m loadtests\.capacity (.*)$", page)
+    for line in lines:
+        command.main(shlex.split(line))
+    assert capsys.readouterr().out.count("Extrapolated.") == len(lines) > 0
