@@ -35,11 +35,14 @@ def add_old_rows(directory: Path, *, tenants: int, size_bytes: int = 0) -> None:
 
 
 def _points(today_ms: int) -> Iterator[tuple[object, ...]]:
-    """Yield the hourly points of twelve days for ever more tenants. Each has the size of a busy tenant's."""
+    """Yield the points of busy tenants from twelve days ago on, hour by hour as a recorder writes them."""
     timings = {name: dict.fromkeys(range(40), 100_000) for name in ("request", "wait", "hold")}
-    for tenant in count(_FIRST_TENANT):
-        body = encode(Point({"admitted": tenant}, timings, None, {os.urandom(40).hex(): (1, 1, 1)}))
-        for at_ms in range(today_ms - 12 * DAY_MS, today_ms, HOUR_MS):
+    bodies = {
+        tenant: encode(Point({"admitted": tenant}, timings, None, {os.urandom(40).hex(): (1, 1, 1)}))
+        for tenant in range(_FIRST_TENANT, _FIRST_TENANT + 1500)
+    }
+    for at_ms in count(today_ms - 12 * DAY_MS, HOUR_MS):
+        for tenant, body in bodies.items():
             yield HOUR_MS, at_ms, tenant, 1, body
 
 
