@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from holdfast_common.servers.health import CPU_SHORT
 from loadtests.measure import pages
 from loadtests.measure.results import FILE, Results
 from loadtests.steady.cases import Interface
@@ -24,7 +25,8 @@ from .model import Clients
 from .tables import AGENTS, layout_table, planner_of
 
 PLAN_HELP = {
-    "busy": "fraction of a core that a process uses at peak load, while one machine is lost",
+    "busy": "fraction of a core that a process uses at peak load. After the loss of a machine, it may use as much, "
+    f"or {CPU_SHORT:g} if that is more",
     "cores": "cores per machine",
     "growth": "groups per node, which is the factor by which the nodes can grow without new groups",
     "pools_max": "most pools. A tenant cannot be larger than its pool, so pass 1 if one tenant has most of the load",

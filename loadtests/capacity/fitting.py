@@ -138,6 +138,18 @@ def model_of(results: Results) -> Model:
     return fit(measured_of(results), results.setup_of(STEADY).machine.cores)
 
 
+def request_allowance_s(results: Results) -> float:
+    """Return the most CPU time per group request that a router of several groups has needed beyond its prices."""
+    prices = model_of(results).routers[Interface.SDK]
+
+    def excess_s(row: Measured) -> float:
+        work = _work(row)
+        cores = _cores(row, row.routers_us) - prices.cores(work, row.groups, processes=row.case.routers)
+        return max(cores, 0.0) / (row.groups * work.requests)
+
+    return max(excess_s(row) for row in fitted_rows(measured_of(results)) if row.groups > 1)
+
+
 def bench_results(path: Path) -> Results:
     """Convert a JSON file from ``make bench`` to results. That file has no digest of the source."""
     reports = msgspec.json.decode(path.read_bytes(), type=list[Report])

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from holdfast_cli.bench.work import OPERATIONS_PER_CYCLE
-from holdfast_common.protocol.limits import GROUP_POOLS_MAX, NODES_MAX, PROCESSES_MAX
+from holdfast_common.protocol.limits import GROUP_POOLS_MAX, NODES_MAX, POOL_FIRST_GROUPS_MAX, PROCESSES_MAX
 from holdfast_common.servers.health import CPU_SHORT
 from holdfast_shard.formation import GROUPS_MAX
 from loadtests.harness.tables import Recorded
@@ -32,6 +32,8 @@ MACHINE_STEP = 1.05
 CLUSTERS_MAX = 100
 WORTH_A_POOL = 1.05
 """The gain in rate from which a layout with more pools is preferred."""
+WORTH_A_CLUSTER = 1.2
+"""The factor by which a further cluster must lower the number of all machines."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +46,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     bytes_each: float = 40.0
     process_mb: float = 300.0
     hold_s: float = 10.0
+
+    def limit(self, lost: int) -> float:
+        """Return the fraction of a core that a process may use while ``lost`` machines are down."""
+        return max(self.busy, CPU_SHORT) if lost else self.busy
 
 
 class Layout(NamedTuple):
@@ -106,24 +112,25 @@ class Planner(NamedTuple):
             router_links=Links(*(router * each for each in self.router_links)),
         )
 
-    def usage(self, layout: Layout, operations_per_s: float) -> tuple[float, float]:
-        """Return the cores that the busiest node and the busiest router need after the loss of a machine.
+    def usage(self, layout: Layout, operations_per_s: float, lost: int = 1) -> tuple[float, float]:
+        """Return the cores that the busiest node and the busiest router need while ``lost`` machines are down.
 
-        That machine's clients go to the pool's other routers, and its groups are led by their other replicas. No
-        follower's work moves. The work is that at ``plan.busy``, so the layout carries the rate if neither is higher.
+        Their clients go to the pool's other routers, and their groups are led by the other replicas. No follower's
+        work moves. The work is that at the plan's limit, so the layout carries the rate if neither is higher.
         """
         groups, nodes = layout.pools * layout.groups, layout.machines * layout.nodes
-        routers = layout.pool_routers - math.ceil(layout.pool_routers / layout.machines)
-        work, prices = self._work(layout, operations_per_s, routers), self.model.routers[self.clients.interface]
-        replicas, leaders = math.ceil(REPLICAS * groups / nodes), math.ceil(groups / (nodes - layout.nodes))
+        routers = layout.pool_routers - lost * math.ceil(layout.pool_routers / layout.machines)
+        busy, prices = self.plan.limit(lost), self.model.routers[self.clients.interface]
+        work = self._work(layout, operations_per_s, routers, busy)
+        replicas, leaders = math.ceil(REPLICAS * groups / nodes), math.ceil(groups / (nodes - lost * layout.nodes))
         return (
-            self.model.node_cores(work, replicas, leaders, self.plan.busy) + self.node_links.cores(layout),
+            self.model.node_cores(work, replicas, leaders, busy) + self.node_links.cores(layout),
             prices.cores(work, layout.groups / routers, processes=1) + self.router_links.cores(layout),
         )
 
     def rate_of(self, layout: Layout) -> float:
         """Return the highest rate that the layout carries, rounded down to two significant digits."""
-        return _highest(lambda rate: max(self.usage(layout, rate)) <= self.plan.busy)
+        return _highest(lambda rate: all(self._are_enough(layout, rate)))
 
     def fastest(self, machines: int) -> tuple[Layout, float]:
         """Return the best layout of these machines, and its rate. Raise ``ValueError`` if they carry nothing."""
@@ -138,20 +145,22 @@ class Planner(NamedTuple):
 
         Raise ``ValueError`` if ``CLUSTERS_MAX`` are not enough.
         """
+        best, total_max = None, math.inf
         for clusters in range(1, CLUSTERS_MAX + 1):
-            rate = operations_per_s / clusters
-            machines = max(REPLICAS, math.floor(self._cores_at_least(rate) / self.plan.cores))
-            while machines <= MACHINES_MAX:
-                if layout := self._best(machines, rate):
-                    return layout, clusters
-                machines = max(machines + 1, math.floor(machines * MACHINE_STEP))
+            if layout := self._smallest_cluster(operations_per_s / clusters, min(MACHINES_MAX, total_max / clusters)):
+                best, total_max = (layout, clusters), clusters * layout.machines / WORTH_A_CLUSTER
+            elif best:
+                break
+        if best:
+            return best
         raise ValueError(f"the rate must fit into {CLUSTERS_MAX} clusters, got {operations_per_s:,.0f} operations/s")
 
     def needs(self, layout: Layout, operations_per_s: float) -> Needs:
         held = operations_per_s / OPERATIONS_PER_CYCLE * self.plan.hold_s
         locks_gb = held * REPLICAS * LOCK_BYTES / 1e9
         replicas = REPLICAS * layout.pools * layout.groups / (layout.machines * layout.nodes)
-        syncs = self.model.syncs(self._work(layout, operations_per_s, layout.pool_routers), replicas, self.plan.busy)
+        work = self._work(layout, operations_per_s, layout.pool_routers, self.plan.busy)
+        syncs = self.model.syncs(work, replicas, self.plan.busy)
         # An operation goes to a router, the leader and two followers. Each hop is sent once and received once.
         network_bits = operations_per_s * self.plan.bytes_each * (2 + REPLICAS - 1) * 2 * 8
         return Needs(
@@ -160,8 +169,16 @@ class Planner(NamedTuple):
             network_bits / 1e9 / layout.machines,
         )
 
-    def _work(self, layout: Layout, operations_per_s: float, routers: int) -> Work:
-        return self.model.work(self.clients, operations_per_s / layout.pools, layout.groups, routers, self.plan.busy)
+    def _are_enough(self, layout: Layout, operations_per_s: float) -> tuple[bool, bool]:
+        """Return whether the nodes, and whether the routers, stay within the plan's limits."""
+        nodes = routers = True
+        for lost in (0, 1) if self.plan.limit(0) < self.plan.limit(1) else (1,):
+            (node, router), limit = self.usage(layout, operations_per_s, lost), self.plan.limit(lost)
+            nodes, routers = nodes and node <= limit, routers and router <= limit
+        return nodes, routers
+
+    def _work(self, layout: Layout, operations_per_s: float, routers: int, busy: float) -> Work:
+        return self.model.work(self.clients, operations_per_s / layout.pools, layout.groups, routers, busy)
 
     def _cores_at_least(self, operations_per_s: float) -> float:
         """Return the cores for the operations and batches alone, if every pool had one group."""
@@ -169,6 +186,14 @@ class Planner(NamedTuple):
         work = one_group._replace(requests=0.0, entries=0.0)
         roles = (self.model.replica, REPLICAS), (self.model.leader, 1), (self.model.routers[self.clients.interface], 1)
         return sum(prices.cores(work, count) for prices, count in roles) / self.plan.busy
+
+    def _smallest_cluster(self, operations_per_s: float, machines_max: float) -> Layout | None:
+        machines = max(REPLICAS, math.floor(self._cores_at_least(operations_per_s) / self.plan.cores))
+        while machines <= machines_max:
+            if layout := self._best(machines, operations_per_s):
+                return layout
+            machines = max(machines + 1, math.floor(machines * MACHINE_STEP))
+        return None
 
     def _best(self, machines: int, operations_per_s: float) -> Layout | None:
         return min(self._layouts(machines, operations_per_s), key=_effort, default=None)
@@ -181,15 +206,15 @@ class Planner(NamedTuple):
         node_counts = range(1, min(processes - 1, PROCESSES_MAX, NODES_MAX // machines) + 1)
         for pools, nodes in itertools.product(sorted(counts), node_counts):
             groups = math.ceil(plan.growth * machines * nodes / pools)
-            if pools * groups > GROUPS_MAX:
+            if pools * groups > GROUPS_MAX or (pools > 1 and groups > POOL_FIRST_GROUPS_MAX):
                 continue
             fewest = math.ceil(POOL_ROUTERS_MIN * pools / machines)
             for routers in range(fewest, min(processes - nodes, PROCESSES_MAX) + 1):
                 layout = Layout(machines, nodes, routers, pools, groups)
-                node, router = self.usage(layout, operations_per_s)
-                if node > plan.busy:
+                has_nodes, has_routers = self._are_enough(layout, operations_per_s)
+                if not has_nodes:
                     break  # More routers would send the nodes more requests.
-                if router <= plan.busy:
+                if has_routers:
                     yield layout
                     break
 

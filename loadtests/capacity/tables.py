@@ -10,11 +10,12 @@ from loadtests.harness.tables import Recorded
 from loadtests.measure.results import Results
 from loadtests.steady.cases import Interface
 
-from .fitting import LINKS, STEADY, fitted_rows, measured_of, model_of
+from .fitting import LINKS, STEADY, fitted_rows, measured_of, model_of, request_allowance_s
 from .layouts import DEPLOYED, Layout, Links, Plan, Planner
 from .model import REPLICAS, Clients, Prices
 
 RATES = (1e6, 3e6)
+META_LEADER = "% of a core: meta leader"
 AGENTS = Clients(operations_per_s=2000, interface=Interface.AGENT)
 CLIENTS = (
     Clients(),
@@ -33,8 +34,10 @@ ALTERNATIVES = {
 
 
 def planner_of(results: Results) -> Planner:
-    [links] = results.benchmarks[LINKS].tables
-    return Planner(model_of(results), Links.of(links, "other node"), Links.of(links, "router"))
+    """Return the planner. Its routers get the allowance for each request, and any node may lead the meta group."""
+    [links], model, allowance_s = results.benchmarks[LINKS].tables, model_of(results), request_allowance_s(results)
+    routers = {name: prices._replace(request=prices.request + allowance_s) for name, prices in model.routers.items()}
+    return Planner(model._replace(routers=routers), Links.of(links, META_LEADER), Links.of(links, "router"))
 
 
 def _markdown(labels: int, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -88,7 +91,7 @@ def alternative_table(planner: Planner) -> str:
 def idle_table(results: Results) -> str:
     """Return the cost of the idle links in the layouts for ``RATES``."""
     [links], planner = results.benchmarks[LINKS].tables, planner_of(results)
-    columns = ["% of a core: meta leader", "other node", "router"]
+    columns = [META_LEADER, "other node", "router"]
     rows = [
         [
             *(f"{each:,.0f}" for each in (rate, layout.machines * layout.nodes, layout.machines * layout.routers)),
@@ -121,5 +124,6 @@ def price_table(results: Results) -> str:
         f"{_markdown(1, ['CPU µs', *(f'per {name}' for name in Prices._fields)], rows)}\n\n"
         f"A round trip takes {1e3 * model.timing.round_trip_s:.1f} ms on idle cores, and "
         f"{1e3 * model.timing.round_trip_at(Plan().busy):.0f} ms at the planned load. The model misses the "
-        f"{len(errors)} loads that it was fitted to by {100 * min(errors):+.0f} % to {100 * max(errors):+.0f} %."
+        f"{len(errors)} loads that it was fitted to by {100 * min(errors):+.0f} % to {100 * max(errors):+.0f} %.\n"
+        f"The layouts add an allowance of {1e6 * request_allowance_s(results):.0f} µs to a router's price per request."
     )

@@ -47,7 +47,7 @@ def unpack_releases() -> None:
 
 ROUTINE = {
     "bench": Benchmark(1.5, "loadtests.bench --seconds 2.5 --repetitions 3"),
-    "steady": Benchmark(5.7, "loadtests.steady"),
+    "steady": Benchmark(5.7, "loadtests.steady --turns 4 --seconds 2.5 --warm-up 0.5"),
     "layouts": Benchmark(1.4, "loadtests.capacity.check"),
     "interfaces": Benchmark(5.5, "loadtests.interfaces", require_peers),
     "compare": Benchmark(

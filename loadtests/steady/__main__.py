@@ -36,7 +36,8 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m loadtests.steady", description=__doc__)
     parser.add_argument(
         "cases", nargs="*", type=parse_case, metavar=SYNTAX,
-        help="operations per second and per call (default: the published loads, and the highest rate of one leader)",
+        help="operations per second and per call, through one router unless ROUTERS is given "
+        "(default: the published loads, and the highest rate of one leader)",
     )  # fmt: skip
     parser.add_argument("--groups", type=int, default=1, help="shard groups for the given loads (default: %(default)s)")
     for name, default in Schedule()._asdict().items():

@@ -58,7 +58,7 @@ def parse_case(text: str) -> Case:
     if not (found := _CASE.fullmatch(text)):
         raise argparse.ArgumentTypeError(f"a load must be {SYNTAX} with at most {ROUTERS} routers, got {text}")
     interface = Interface(found[4] or Interface.SDK)
-    routers = int(found[5] or (1 if interface is Interface.AGENT else ROUTERS))
+    routers = int(found[5] or 1)
     if interface is not Interface.SDK and found[2] != "1":
         raise argparse.ArgumentTypeError(f"AT_ONCE must be 1 for {interface}, got {text}")
     if interface is Interface.AGENT and routers != 1:

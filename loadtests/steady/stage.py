@@ -29,9 +29,9 @@ BALANCED_S = 13.0
 
 class Schedule(NamedTuple):
     held: int = 120_000
-    turns: int = 4
-    seconds: float = 2.5
-    warm_up: float = 0.5
+    turns: int = 10
+    seconds: float = 3.0
+    warm_up: float = 1.0
 
 
 class _Cluster(LocalCluster):

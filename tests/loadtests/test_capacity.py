@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import re
 import shlex
@@ -14,11 +15,11 @@ from holdfast.cluster import Shape
 from holdfast_cli.bench import Mode, Report, Spec
 from holdfast_cli.bench.report import CpuPerCycle, Machine
 from holdfast_cli.bench.work import ServerWork
-from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S, NODES_MAX
+from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S, NODES_MAX, POOL_FIRST_GROUPS_MAX
 from loadtests.bench import CYCLES
 from loadtests.capacity import __main__ as command
 from loadtests.capacity import check, fitting, tables
-from loadtests.capacity.layouts import DEPLOYED, Layout, Links, Plan, Planner
+from loadtests.capacity.layouts import DEPLOYED, WORTH_A_CLUSTER, Layout, Links, Plan, Planner
 from loadtests.capacity.model import REPLICAS, Clients, Model, Prices, Timing, batches_per_call, gathered
 from loadtests.harness.tables import Recorded
 from loadtests.measure import pages
@@ -88,6 +89,26 @@ def test_reserve_covers_the_lost_leaders_and_clients_but_no_further_follower() -
     assert busiest(leader=each) == busiest(routers={Interface.SDK: each}) == pytest.approx(0.3)
 
 
+def test_busy_limits_a_cluster_that_has_all_its_machines() -> None:
+    free = MODEL._replace(routers={Interface.SDK: Prices(operation=110 * US)}, replica=Prices(), leader=Prices())
+    rates = [Planner(free, Links(), Links(), Plan(busy=busy)).rate_of(DEPLOYED) for busy in (0.4, 0.7)]
+    assert rates == [10_000, 14_000]  # Three routers at 0.4 of a core, and two at 0.8.
+
+
+def test_further_pools_have_no_more_groups_than_a_new_pool_may() -> None:
+    layout, _ = PLANNER._replace(plan=Plan(growth=200, pools_max=2), clients=Clients(at_once=1000)).fastest(3)
+    assert layout.pools == 1 or layout.groups <= POOL_FIRST_GROUPS_MAX
+
+
+def test_planner_understates_no_measured_router_of_several_groups() -> None:
+    results = Results.load()
+    prices = tables.planner_of(results).model.routers[Interface.SDK]
+    for row in (row for row in fitting.measured_of(results) if row.groups > 1):
+        idle_s = prices.second * row.case.routers / row.case.operations_per_s
+        planned_s = prices.operation + prices.batch / row.per_batch + prices.request / row.per_request + idle_s
+        assert planned_s / US >= row.routers_us - 0.01
+
+
 def test_smallest_layout_carries_its_load_and_has_groups_to_grow() -> None:
     layout, clusters = PLANNER.smallest(5e5)
     assert clusters == 1
@@ -113,6 +134,12 @@ def test_load_beyond_the_limits_of_a_cluster_is_divided_among_several() -> None:
     assert clusters > 1
     assert layout.machines * layout.nodes <= NODES_MAX
     assert max(PLANNER.usage(layout, 1e7 / clusters)) <= Plan().busy
+
+
+def test_further_cluster_is_planned_if_it_saves_many_machines() -> None:
+    planner = tables.planner_of(Results.load())._replace(clients=Clients(at_once=10))
+    (third, thirds), (whole, clusters) = planner.smallest(1e6), planner.smallest(3e6)
+    assert clusters * whole.machines <= WORTH_A_CLUSTER * 3 * thirds * third.machines
 
 
 def test_idle_costs_are_extended_by_their_slopes_in_nodes_and_routers() -> None:
@@ -169,7 +196,7 @@ def test_bench_scales_the_costs_to_its_machine(tmp_path: Path, capsys: pytest.Ca
     for words in ([], ["--bench", bench_file(tmp_path, callers, 3 * router_us, 2 * nodes_us)]):
         command.main(["--operations-per-s", "3e5", *words])
         printed = capsys.readouterr().out
-        machines.append(int(printed.splitlines()[2].split("|")[3]))
+        machines.append(math.prod(map(int, printed.splitlines()[2].split("|")[3].split("clusters of"))))
     assert "routers by 3.00, and nodes by 2.00" in printed
     assert machines[1] >= 1.8 * machines[0]
 

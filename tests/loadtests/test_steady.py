@@ -16,7 +16,7 @@ import uvloop
 from loadtests.harness.tables import RECORD_VARIABLE, Recorded
 from loadtests.measure.results import ROOT
 from loadtests.steady import __main__ as command
-from loadtests.steady.cases import parse_case
+from loadtests.steady.cases import Case, parse_case
 from loadtests.steady.load import sleep_until
 from loadtests.steady.results import measured_in
 
@@ -38,6 +38,12 @@ def test_steady_load_measures_every_interface_and_splits_calls_by_group(tmp_path
     assert [round(row.per_batch) for row in rows] == [5, 1, 1, 1, 1]
     assert all(row.nodes_us > 0 and row.routers_us > 0 for row in rows)
     assert [row.agent_us > 0 for row in rows] == [False, False, True, False, False]
+
+
+def test_released_options_keep_their_defaults_and_one_router() -> None:
+    options = command.parse_options(["5000:10:waiters"])
+    assert options.cases == [Case(5000, 10, has_waiters=True, routers=1)]
+    assert (options.groups, options.held, options.turns, options.seconds, options.warm_up) == (1, 120_000, 10, 3, 1)
 
 
 def test_call_is_not_sent_early_and_lets_the_previous_one_leave_first() -> None:
