@@ -55,6 +55,15 @@ OMITTED_COLUMNS = {
 """The columns that only the result file has, by benchmark."""
 SELECTED_ROWS = {"telemetry": {"cycles/s", "CPU µs per cycle", "acquire p99 µs"}}
 """The first cells of the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
+HEADLINE_INTERFACES = {
+    ("Holdfast", "SDK protocol"): "Holdfast, the Python SDK's protocol",
+    ("Holdfast", "Redis protocol"): "Holdfast, Redis protocol",
+    ("Holdfast", "HTTP"): "Holdfast, HTTP",
+    ("Holdfast", "short hold, Go client"): "Holdfast, HTTP with the shipped Go client",
+    ("Holdfast", "gRPC"): "Holdfast, gRPC",
+    ("etcd", "gRPC"): "etcd, gRPC",
+}
+"""The services and interfaces whose rates the README shows, each with the title of its row."""
 
 
 def setup_text(results: Results) -> str:
@@ -73,6 +82,18 @@ def setup_text(results: Results) -> str:
         f"{table}\n\nOnly these benchmarks ran with this source on this machine: {names}.\n"
         "The others name their own release and machine. Do not compare results of different releases or machines."
     )
+
+
+def interface_rates_text(results: Results) -> str:
+    """Return the cycle rates of the main interfaces, with one column for each number of callers."""
+    table = results.benchmarks["interfaces"].table("Cost of a cycle")
+    at = table.columns.index("cycles/s")
+    rates = {tuple(row[:3]): row[at] for row in table.rows}
+    loads = list(dict.fromkeys(callers for _, _, callers in rates))
+    columns = ["1 caller" if callers == "1" else f"{callers} callers, own connections" for callers in loads]
+    rows = [[title, *(rates[*key, callers] for callers in loads)] for key, title in HEADLINE_INTERFACES.items()]
+    shown = Recorded("", 1, ["cycles per second", *columns], rows)
+    return f"{shown.markdown()}\n\n*Benchmark `interfaces`. {results.label('interfaces')}*"
 
 
 def prices_text(results: Results) -> str:
@@ -97,6 +118,7 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
+    "interface-rates": (["interfaces"], interface_rates_text),
     "fleet": planned(capacity.layout_table),
     "clients": planned(capacity.client_table),
     "alternatives": planned(capacity.alternative_table),

@@ -58,6 +58,17 @@ def test_headline_has_one_row_per_service_with_the_rates_of_its_first_client() -
     )
 
 
+def test_interface_rates_have_a_column_for_each_load_and_name_their_benchmark() -> None:
+    interfaces = [*pages.HEADLINE_INTERFACES, ("Holdfast", "gRPC, one connection")]
+    rows = [[*key, callers, f"{key[1]} at {callers}"] for callers in ("1", "64") for key in interfaces]
+    table = Recorded("Cost of a cycle", 2, ["service", "interface", "callers", "cycles/s"], rows)
+    text = pages.interface_rates_text(Results(SETUP, {"interfaces": Result("", 0, [table])}))
+    assert text.startswith("| cycles per second | 1 caller | 64 callers, own connections |\n")
+    assert "| Holdfast, HTTP | HTTP at 1 | HTTP at 64 |" in text
+    assert "one connection" not in text
+    assert "*Benchmark `interfaces`. Release 1.0" in text
+
+
 def test_flood_shows_its_worst_results_among_the_interfaces() -> None:
     rows = [["large", "SDK", "1", "1,200", "0"], ["large", "SDK", "20", "5", "0"], ["large", "HTTP", "1", "90", "2"]]
     table = Recorded(pages.FLOODS_TITLE, 3, ["flood", "interface", "tenants", "slowest", "errors"], rows)
