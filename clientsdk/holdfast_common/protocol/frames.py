@@ -417,7 +417,7 @@ class HolderView(Struct, array_like=True, gc=False):
     held_ms: int
     remaining_ms: int
     why: str
-    """The way the lock was acquired: ``free``, ``queued``, ``stolen`` or ``reentrant``."""
+    """The way the lock was acquired: ``free``, ``queued`` or ``stolen``."""
     leaving: int = 0
     """The :class:`Reason` for which the hold is being revoked, or 0."""
     count: int = 1
