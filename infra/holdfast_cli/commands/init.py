@@ -35,13 +35,13 @@ if TYPE_CHECKING:
 
 GROUPS = 2
 _GROUPS_RULE = (
-    f"Plan one for every {GROUP_OPERATIONS_PER_S:,} operations per second that you expect at the peak, and at least "
-    "one for every node that you will run."
+    f"Plan one for every {GROUP_OPERATIONS_PER_S:,} operations per second (extrapolated) that you expect at the peak, "
+    "and at least one for every node that you will run."
 )
 _GROUPS_ADVICE = (
-    f"plan one group for every {GROUP_OPERATIONS_PER_S:,} operations per second at the peak, and one for every node "
-    "that you will run. Add them before clients hold thousands of locks, because held locks pin their slots: "
-    "holdfast cluster set --groups N"
+    f"plan one group for every {GROUP_OPERATIONS_PER_S:,} operations per second (extrapolated) at the peak, and one "
+    "for every node that you will run. Add them before clients hold thousands of locks, because held locks pin their "
+    "slots: holdfast cluster set --groups N"
 )
 _FILE, _RESTORE = "FILE", "Restore"
 
