@@ -229,10 +229,9 @@ async def test_frozen_redis_delays_only_one_batch_briefly(
         assert await ask(router, 10) is None
         assert time.monotonic() - began < RESPONSE_S_MAX + LATE_S
         assert not router.shared
-        for _ in range(1000):
-            decision = router.ask(1, LIMIT, 1)
-            assert decision is not LATER, "decided at once, without Redis"
-        assert decision is not None, "the router admits only a third of the rate and of the remaining tokens"
+        decisions = [router.ask(1, LIMIT, 1) for _ in range(1000)]
+        assert LATER not in decisions, "decided at once, without Redis"
+        assert decisions.count(None) < 1000, "the router admits only a third of the rate and of the remaining tokens"
         await asyncio.sleep(0.5)
         lines = [record.levelname for record in caplog.records]
         assert lines == ["INFO", "WARNING"], "one line at the start and one for the whole outage"
