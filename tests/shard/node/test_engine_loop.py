@@ -10,7 +10,7 @@ import pytest
 
 from holdfast_common.servers.process import collector_paused, free_gradually
 from holdfast_shard.formation import new_formation
-from holdfast_shard.machine.table.rows import Hold
+from holdfast_shard.machine.table.rows import Tenant
 from holdfast_shard.node.disk_speed import RECOVERY_S
 from holdfast_shard.node.disk_threads import RealThread
 from holdfast_shard.node.engine_loop import EngineLoop
@@ -175,14 +175,16 @@ async def test_reply_does_not_wait_for_the_sync_of_a_later_entry(driver):
 
 
 async def test_rows_of_a_deleted_replica_are_freed_without_the_garbage_collector(driver):
-    def holds():
-        return sum(isinstance(each, Hold) for each in gc.get_objects(0))
+    def tenants():
+        """Count the tenants, to which all rows refer. The collector cannot list compiled rows."""
+        return sum(isinstance(each, Tenant) for each in gc.get_objects(0))
 
     with collector_paused():
         gc.collect(0)
         cluster = Cluster()
         cluster.client().acquire("held")
+        before = tenants()
         driver.engine.machines[2].restore(cluster.machine.export())
-        assert holds() == 2
+        assert tenants() > before
         driver.engine.remove_replica(2)
-        await until(lambda: holds() == 1)
+        await until(lambda: tenants() == before)
