@@ -90,7 +90,7 @@ class Links(NamedTuple):
 
 
 class Needs(NamedTuple):
-    """What each machine needs besides its cores."""
+    """The resources that each machine needs besides its cores."""
 
     memory_gb: float
     syncs_per_s: float

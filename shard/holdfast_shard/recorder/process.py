@@ -29,7 +29,7 @@ def serve(directory: str, size_bytes: int) -> int:
 
     try:
         from .file import HistoryFile  # noqa: PLC0415 - see the error
-        from .service import Recorder  # noqa: PLC0415
+        from .service import Recorder  # noqa: PLC0415 - it imports sqlite3 too
     except ImportError as error:
         warn(f"the history needs a Python with the module sqlite3: {error}")
         return 1
