@@ -22,6 +22,8 @@ TESTING = (
     "trustme",
 )
 """The packages that the tests need in a fresh environment."""
+TIMEOUT_S = 3600
+"""The time limit of a command or a test. On a slow, busy machine, compiling alone takes 20 minutes."""
 NOT_INHERITED = ("PYTHON", "PYTEST", "HOLDFAST_COMPILE", "MAKE")
 PROGRAM = """
 import asyncio, json, subprocess, sys
@@ -59,7 +61,7 @@ def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     environment["PIP_COMPILE"] = "false"  # Most of the installed modules are never imported.
     done = subprocess.run(
         [str(part) for part in command], cwd=cwd, env={**environment, **variables},
-        capture_output=True, text=True, timeout=1500, check=False,
+        capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]
     return done.stdout
@@ -79,8 +81,11 @@ class Fresh:
 
         ``servers`` is the ``bin`` folder of the environment that runs the cluster, by default this one.
         """
+        servers = servers or self.bin
+        # pip has written no bytecode. Compiling it would use up the time that 'holdfast up' gives a server to start.
+        self.run(servers / "python", "-c", "import holdfast_router.__main__, holdfast_shard.__main__", **variables)
         up = ("up", "--nodes", "1", "--listen", "127.0.0.1:0", "--data", self.folder / "data")
-        return self.run((servers or self.bin) / "holdfast", *up, "--", *command, **variables)
+        return self.run(servers / "holdfast", *up, "--", *command, **variables)
 
     def serve(self, **variables: str) -> dict[str, Any]:
         """Run :data:`PROGRAM` with no other programs on PATH, check which files it loads, and return its report."""

@@ -17,7 +17,7 @@ from tests.support.bounds import oldest_versions
 from tests.support.optional import needs
 from tests.system.released.checkout import require_commit
 
-from .fresh import ROOT, TESTING, Fresh, python_3_11
+from .fresh import ROOT, TESTING, TIMEOUT_S, Fresh, python_3_11
 
 SDK_EXTRAS = ("cli", "grpc", "otel", "redis", "s3", "locust")
 STORES = ("moto[s3]", "flask-cors", "psycopg[binary]")
@@ -106,7 +106,7 @@ def add_and_use_servers(fresh: Fresh) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(TIMEOUT_S)
 @needs(python_3_11)
 def test_extras_work_beside_oldest_dependencies_and_upgrade_none_of_them(tmp_path: Path) -> None:
     require_commit("HEAD")

@@ -24,9 +24,9 @@ from tests.support.optional import needs, require
 from tests.support.sources import copy_checkout
 from tests.system.released.checkout import require_commit
 
-from .fresh import ROOT, TESTING, Fresh, run
+from .fresh import ROOT, TESTING, TIMEOUT_S, Fresh, run
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = pytest.mark.timeout(TIMEOUT_S)
 
 ALIKE = (
     *(f"tests/shard/machine/handlers/test_{name}.py" for name in ("exactly_once", "by_token_and_session")),

@@ -14,9 +14,9 @@ from tests.support.sources import copy_checkout
 from tests.system.integration.examples import blocks
 from tests.system.released.checkout import RELEASE_0_6, require_commit
 
-from .fresh import ROOT, Fresh, python_3_11, run
+from .fresh import ROOT, TIMEOUT_S, Fresh, python_3_11, run
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S)]
 
 
 def run_documented(fresh: Fresh, commands: str, **variables: str) -> str:
