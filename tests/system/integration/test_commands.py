@@ -197,14 +197,16 @@ def test_command_is_stopped_before_unrenewed_lease_expires(name: str, tmp_path: 
         settings = {**os.environ, **cluster.environment}
         ready = tmp_path / "ready"
         script = f"echo $$ > {ready}.part; mv {ready}.part {ready}; sleep 60"
-        with started(["lock", name, "--ttl", "3s", "--", "sh", "-c", script], settings) as process:
-            wait_until(ready.exists, "the command to run")
+        # With a shorter TTL, a stall of two seconds during the acquire would rightly keep the command from starting.
+        with started(["lock", name, "--ttl", "10s", "--", "sh", "-c", script], settings) as process:
+            assert process.stderr is not None
+            wait_until(lambda: ready.exists() or process.poll() is not None, "the command to run")
+            assert process.poll() is None, process.stderr.read()
             cluster.router.kill()
             last_renewed_before = boottime_ms()
             wait_until(lambda: gone(int(ready.read_text())), "the command to be stopped")
-            assert boottime_ms() - last_renewed_before < 3000
+            assert boottime_ms() - last_renewed_before < 10_000
             assert process.wait(20) == 70
-            assert process.stderr is not None
             assert "could not be renewed" in process.stderr.read()
 
 
