@@ -92,13 +92,15 @@ async def replace_dead_node(stage: Stage) -> None:
         async with stage.change("the controller's node dies", is_planned=False):
             stage.cluster.kill(dead)
             await asyncio.sleep(DOWN_S)
-        await stage.join("replace the dead node", nodes=3, replaces=dead)
+        async with stage.change("replace the dead node", nodes=3):
+            await stage.add_node(replaces=dead)
 
 
 async def change_nodes(stage: Stage) -> None:
     for _ in stage.rounds():
         for nodes in (4, 5, 6):
-            await stage.join("add a node, from 3 to 6", nodes=nodes)
+            async with stage.change("add a node, from 3 to 6", nodes=nodes):
+                await stage.add_node()
         for nodes in (5, 4, 3):
             leaving = (await stage.settled()).groups[META_GROUP].leader
             async with stage.change("remove the controller's node, from 6 to 3", nodes=nodes):

@@ -28,13 +28,9 @@ class Moves:
             for slot in record["slots"] if record["event"] == "moving slots" else ():
                 self._periods[slot].append((record["at"], ends.get(record["move"], math.inf)))
 
-    def split(self, cycles: Iterable[Cycle]) -> tuple[list[Cycle], list[Cycle]]:
-        """Return the cycles whose slots stayed in place, and those whose slots were being moved meanwhile."""
-        in_place: list[Cycle] = []
-        moving: list[Cycle] = []
-        for cycle in cycles:
-            (moving if self._overlaps(cycle) else in_place).append(cycle)
-        return in_place, moving
+    def affected(self, cycles: Iterable[Cycle]) -> list[Cycle]:
+        """Return the cycles whose slots were being moved meanwhile."""
+        return [cycle for cycle in cycles if self._overlaps(cycle)]
 
     def _overlaps(self, cycle: Cycle) -> bool:
         end = cycle.began + cycle.took_ms / 1000

@@ -35,8 +35,6 @@ QUIET_S_MAX = 2.0
 ROUNDS_S_MAX = 180.0
 """The time after which a case starts no further round for the sake of more cycles."""
 EXIT_S = 10.0
-FIRST_EVENT = "the server starts"
-"""The event that a node logs when it has imported its modules, before it contacts the cluster."""
 
 
 class CaseFailed(Exception):
@@ -48,10 +46,6 @@ class Cluster(LocalCluster):
 
     def node_prefix(self, number: int) -> list[str]:
         return [sys.executable, str(PAUSING_NODE), str(self.directory)]
-
-    def node_arguments(self, number: int) -> list[str]:
-        # A new node would start its recorder during the change, which is one more start of Python on the same cores.
-        return ["--history-size", "0"] if number > self.shape.nodes else []
 
     def node_with(self, pid: int) -> int:
         return next(number for number, node in self.nodes.items() if node.pid == pid)
@@ -83,12 +77,12 @@ class Stage:
     changing: dict[str, list[Turn]] = field(default_factory=dict)
     """The turns of each change, by title."""
     unplanned: set[str] = field(default_factory=set)
-    """The titles of the changes in which a process is killed. The target for the p99 does not apply to them."""
+    """The titles of the changes in which a process is killed."""
     quiet: list[Turn] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
     def rounds(self) -> Iterator[int]:
-        """Yield round numbers until each planned change has been measured for long enough, whatever its latency."""
+        """Yield round numbers until each planned change has been measured for long enough."""
         deadline = time.monotonic() + ROUNDS_S_MAX
         for number in itertools.count():
             planned = (turns for title, turns in self.changing.items() if title not in self.unplanned)
@@ -126,16 +120,6 @@ class Stage:
     async def add_node(self, *, replaces: int | None = None) -> int:
         token = (await self.admin.create_join_token()).token
         return await asyncio.to_thread(self.cluster.add_node, token, replaces=replaces, timeout_s=TIMEOUT_S)
-
-    async def join(self, title: str, *, nodes: int, replaces: int | None = None) -> None:
-        """Add a node as a planned change. Its process starts before the turn, as if it had a machine of its own."""
-        self.cluster.pause_at(None, FIRST_EVENT)
-        async with asyncio.TaskGroup() as tasks:
-            adding = tasks.create_task(self.add_node(replaces=replaces))
-            async with self.cluster.paused():
-                pass
-            async with self.change(title, nodes=nodes):
-                await adding
 
     async def _poll_until_settled(self, nodes: int | None) -> ClusterInfo:
         began, state = time.monotonic(), None

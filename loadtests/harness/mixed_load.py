@@ -29,6 +29,7 @@ from holdfast_common.protocol.names import slot_of
 from holdfast_shard.formation import BUILT_IN_TENANT, read_formation, unpack_slots
 
 HELD, TTL_S = 20, 10.0
+RATE_MAX = 100
 NAMES = 400
 """The number of names that each client uses in turn. Their tokens must rise."""
 
@@ -160,6 +161,6 @@ def parse_with_load_options(parser: argparse.ArgumentParser, arguments: list[str
     for path in options.sdk:
         if not Path(path, "holdfast").is_dir():
             parser.error(f"--sdk must be a directory that contains the package holdfast, got {path}")
-    if not 0 < options.rate <= 100:
-        parser.error(f"--rate must be between 1 and 100, got {options.rate}")
+    if not 0 < options.rate <= RATE_MAX:
+        parser.error(f"--rate must be between 1 and {RATE_MAX}, got {options.rate}")
     return options

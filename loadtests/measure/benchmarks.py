@@ -72,7 +72,11 @@ ROUTINE = {
     "restart": Benchmark(1, "loadtests.scale restart"),
 }
 ON_REQUEST = {
-    "elastic": Benchmark(9, f"loadtests.elastic replace nodes replicas groups {RELEASED_SDKS}", unpack_releases),
+    "elastic": Benchmark(
+        12,
+        f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 {RELEASED_SDKS}",
+        unpack_releases,
+    ),
     "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDKS}", unpack_releases),
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"

@@ -1,4 +1,4 @@
-"""Short runs of ``python -m loadtests.elastic``, which check everything except its times, and its check of times."""
+"""Short runs of ``python -m loadtests.elastic``, and the figures in its table."""
 
 from __future__ import annotations
 
@@ -22,38 +22,40 @@ IN_CI = ("replace", "replicas", "groups")
     "case", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.soak) for name in CASES]
 )
 def test_change_under_load_fails_no_call_and_loses_no_lock(case, tmp_path, monkeypatch):
-    monkeypatch.setattr(elastic, "RATIO_MAX", float("inf"))
     monkeypatch.setattr("loadtests.elastic.cases.POOL_S_MAX", float("inf"))
     sdks = [f"--sdk={check_out(revision, tmp_path / revision)}/clientsdk" for revision in RELEASES]
     assert elastic.main([case, "--marks", "100", "--rate", "5", "--rounds", "1", "--seconds", "0", *sdks]) == 0
 
 
-def problems_with(slow_seconds: set[int], *, is_planned: bool = True) -> list[str]:
-    """Check four changing turns in the even seconds, and quiet ones between. A fifth of a slow second is slow."""
-    turns = [Turn(second, 1.0) for second in range(8)]
-    stage = Stage(Mock(), Mock(), 1, 0.0, {"grow": turns[::2]}, set() if is_planned else {"grow"}, turns[1::2])
-    cycles = [
-        Cycle(second + number / 100, 0, 30.0 if second in slow_seconds and number < 20 else 2.0)
-        for second in range(8)
-        for number in range(100)
+def test_row_counts_the_slowest_turn_and_the_cycles_in_moving_slots():
+    turns, table = [Turn(second, 1.0) for second in range(8)], Mock()
+    stage = Stage(Mock(), Mock(), 1, 0.0, changing={"grow": turns[::2]}, quiet=turns[1::2])
+    moving = [Cycle(2.5, 0, 30.0)] * 20
+    cycles = [*(Cycle(number / 100, 1, 2.0) for number in range(800)), *moving]
+    elastic.add_rows(table, 100, stage, cycles, moving)
+    table.add_row.assert_called_once_with(
+        "grow", "100", "4", "420", "400", "1.0", "2.0", "30.0", "30.0", "20, up to 30.0 ms"
+    )
+
+
+def test_second_rate_runs_each_case_again_and_its_problems_fail_the_run(monkeypatch, capsys):
+    run = Mock(side_effect=[[], [], [], ["held/1 was lost"]])
+    monkeypatch.setattr(elastic, "run", run)
+    assert elastic.main(["nodes", "groups", "--second-rate", "100"]) == 1
+    assert [call.args[:2] for call in run.call_args_list] == [
+        ("nodes", 20),
+        ("groups", 20),
+        ("nodes", 100),
+        ("groups", 100),
     ]
-    return elastic.add_rows(Mock(), stage, cycles, [])
+    assert capsys.readouterr().err == "groups at rate 100: held/1 was lost\n"
 
 
-def test_pause_in_one_changing_turn_fails_no_check():
-    assert problems_with({2}) == []
-
-
-def test_delay_in_two_changing_turns_fails_the_check():
-    assert problems_with({2, 6}) == ["grow: the p99 is 15.0 times its usual value"]
-
-
-def test_pause_in_one_quiet_turn_hides_no_delay():
-    assert problems_with({2, 3, 6}) == ["grow: the p99 is 15.0 times its usual value"]
-
-
-def test_delay_after_a_kill_fails_no_check():
-    assert problems_with({2, 6}, is_planned=False) == []
+@pytest.mark.parametrize("rate", ["0", "101"])
+def test_second_rate_out_of_range_is_rejected(rate, capsys):
+    with pytest.raises(SystemExit):
+        elastic.main(["--second-rate", rate])
+    assert f"--second-rate must be between 1 and 100, got {rate}" in capsys.readouterr().err
 
 
 def test_rounds_continue_until_the_shortest_planned_change_has_its_time():
