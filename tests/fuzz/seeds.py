@@ -57,7 +57,7 @@ from holdfast_shard.raft.voters import VoterList
 from tests.fuzz.targets import META, in_pieces
 from tests.fuzz.targets_of_backups import backup_of, sample_records
 from tests.fuzz.targets_of_fronts import SIGNER
-from tests.fuzz.targets_of_history import CURSORS, history_requests
+from tests.fuzz.targets_of_history import CURSORS, history_frame, history_requests
 from tests.router.resp.lock_scripts import SCRIPTS
 from tests.router.resp.lua_programs import Program
 from tests.shard.machine.driver import Cluster, Op, frame, section
@@ -281,6 +281,9 @@ def seeds() -> dict[str, list[bytes]]:
     good["history_request"] = history_requests()
     good["history_file"] = [b"", b"\x00\x00\x00"]
     good["history_cursor"] = [CURSORS.encode((1, 2, 3)).encode(), b"1.2.3"]
+    good["history_frames"] = [history_frame(request) + history_frame(b"") for request in history_requests()]
+    good["size_option"] = [b"0", b"500MB", b"1.5 GiB", b"'1Gi'"]
+    good["time_option"] = [b"500ms", b"1h30m", b"1e3", b"2026-08-01", b"2026-08-01T09:30:00+02:00", b"1800000000"]
     good["any_message"] = [good[name][0] for name in ("frame", "agent_request", "change", "watched", "move_step")]
     span = StoredSpan(1, 0, "router acquire", 1, 2, {"holdfast.lock.name": "a"})
     bodies = Incident("expired", 1, Party("a", 1, "k"), 7), StoredTrace(span, [], [span], True), AdoptWait("1", "2")

@@ -47,7 +47,8 @@ from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_backups import backup_file, backup_record
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, resp_stream, signed_text
-from tests.fuzz.targets_of_history import history_cursor, history_file, history_request
+from tests.fuzz.targets_of_history import history_cursor, history_file, history_frames, history_request
+from tests.fuzz.targets_of_options import size_option, time_option
 from tests.fuzz.targets_of_proxies import forwarded_for, proxy_header
 from tests.fuzz.targets_of_scripts import lua_script, resp_command, resp_pattern
 from tests.shard.machine import invariants
@@ -400,5 +401,8 @@ TARGETS: Final[dict[str, Target]] = {
     "tenant_file": tenant_file,
     "history_file": history_file,
     "history_cursor": history_cursor,
+    "history_frames": history_frames,
+    "size_option": size_option,
+    "time_option": time_option,
 }
 """The targets by name. The first byte of a fuzzer input is an index into this order."""

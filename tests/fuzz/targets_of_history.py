@@ -1,7 +1,8 @@
-"""The fuzz targets for the history: the requests to a recorder, its file, and the cursors of queries."""
+"""The fuzz targets for the history: the frames and requests to a recorder, its file, and the cursors of queries."""
 
 from __future__ import annotations
 
+import io
 import struct
 import tempfile
 from contextlib import suppress
@@ -15,9 +16,10 @@ from holdfast_common.protocol.errors import InvalidArgument
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.history import Point, Record, Report, Span, Write
 from holdfast_router.history import events, incidents, usage_days
-from holdfast_shard.recorder.channel import FILE
+from holdfast_shard.recorder.channel import FILE, REQUEST_HEADER
 from holdfast_shard.recorder.copies import Copy
 from holdfast_shard.recorder.file import HistoryFile
+from holdfast_shard.recorder.process import respond
 from holdfast_shard.recorder.service import Recorder
 
 NOW_MS = 1_800_000_000_000
@@ -51,6 +53,19 @@ def history_request(data: bytes) -> None:
         for request in (encode(_WRITE), data, encode(_CHART)):
             history.decode_reply(recorder.handle(request, NOW_MS, 3))
         recorder.close()
+    assert not [text for text in warnings if "history.sqlite" in text]
+
+
+def history_frame(body: bytes) -> bytes:
+    return REQUEST_HEADER.pack(len(body), 0.0, NOW_MS, 3) + body
+
+
+def history_frames(data: bytes) -> None:
+    """Check that a recorder responds to any stream of frames, and that none makes it take its file for damaged."""
+    warnings: list[str] = []
+    with tempfile.TemporaryDirectory() as directory:
+        recorder = Recorder(HistoryFile(Path(directory), 1 << 20, warnings.append))
+        respond(recorder, io.BytesIO(data), history.decode_reply)
     assert not [text for text in warnings if "history.sqlite" in text]
 
 

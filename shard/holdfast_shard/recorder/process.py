@@ -6,9 +6,8 @@ import socket
 import time
 import traceback
 from collections.abc import Callable
-from io import BufferedReader
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 from .channel import EXIT_ERASED, REQUEST_HEADER, RESPONSE_HEADER
 
@@ -34,13 +33,14 @@ def serve(directory: str, size_bytes: int) -> int:
         warn(f"the history needs a Python with the module sqlite3: {error}")
         return 1
     try:
-        return _respond(Recorder(HistoryFile(Path(directory), size_bytes, warn)), node.makefile("rb"), send)
+        return respond(Recorder(HistoryFile(Path(directory), size_bytes, warn)), node.makefile("rb"), send)
     except Exception:  # noqa: BLE001 - the node logs it, and starts another recorder
         warn(traceback.format_exc())
         return 1
 
 
-def _respond(recorder: Recorder, frames: BufferedReader, send: Callable[[bytes], None]) -> int:
+def respond(recorder: Recorder, frames: BinaryIO, send: Callable[[bytes], None]) -> int:
+    """Send a response to each frame, and return the exit code."""
     while len(header := frames.read(REQUEST_HEADER.size)) == REQUEST_HEADER.size:
         length, sent_s, now_ms, replicas = REQUEST_HEADER.unpack(header)
         send(recorder.handle(frames.read(length), now_ms, replicas, time.monotonic() - sent_s))
