@@ -13,12 +13,12 @@ QUOTED_CHARS_MAX: Final = 200
 _KEY: Final = re.compile(r"((?i:hf_[a-z0-9]{8,16}_))(?:[\w-]{43,}|(?=[\w-]{0,42}[A-Z])[\w-]{16,})", re.ASCII)
 """An API key, also one that lost some characters when it was copied. The group is its public part."""
 _JOIN_TOKEN: Final = re.compile(r"((?i:hfj_[a-z0-9-]{1,64}_[0-9a-f]{8,16}_))[\w-]+", re.ASCII)
-_BARE_SECRET: Final = re.compile(r"\s*(?=.*[A-Z])(?=.*[a-z])[\w-]{43}\s*", re.ASCII)
+_BARE_SECRET: Final = re.compile(r"\s*(?=[\w-]*[A-Z])(?=[\w-]*[a-z])[\w-]{43}\s*", re.ASCII)
 _PASSWORD: Final = re.compile(
     r"(://[^\s/:]{0,128}:(?!\d+/|PASSWORD@)|rediss?://(?![^\s@]{0,128}:))(?:(?!://)\S){1,512}(?=@)"
 )
 """The password in ``scheme://user:password@host``. In a Redis URL, a value without a colon is a password too."""
-_ANY_USER_INFO: Final = re.compile(r"\A(.*?://|[^:@]*:).*(?=@)", re.DOTALL)
+_ANY_USER_INFO: Final = re.compile(r"\A((?:(?!://).)*://|[^:@]*:).*(?=@)", re.DOTALL)
 """Everything that may be a password in a value that was rejected, and therefore need not be a valid URL."""
 _PARAMETER: Final = re.compile(r"([?&;][\w-]{0,32}(?:password|passwd|secret|api[_-]?key)=)[^\s&'\"]+", re.IGNORECASE)
 _PRIVATE_KEY: Final = re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END|\Z)", re.DOTALL)
@@ -41,9 +41,10 @@ def quoted(value: object) -> str:
     if isinstance(value, int) and value.bit_length() > 256:
         return "a number of more than 77 digits"  # repr() fails beyond 4,300 digits.
     if isinstance(value, str):
-        if _BARE_SECRET.fullmatch(value):
+        start = value[:4096]
+        if _BARE_SECRET.fullmatch(start):
             return REDACTED
-        value = without_secrets(_ANY_USER_INFO.sub(rf"\1{REDACTED}", value[:4096]))
+        value = without_secrets(_ANY_USER_INFO.sub(rf"\1{REDACTED}", start))
     text = without_secrets(repr(value))
     return text if len(text) <= QUOTED_CHARS_MAX else f"{text[:QUOTED_CHARS_MAX]}..."
 

@@ -53,3 +53,8 @@ def test_text_without_secret_is_unchanged(text: str) -> None:
 
 def test_huge_value_is_quoted_briefly() -> None:
     assert max(len(quoted(10**5000)), len(quoted("x" * 100_000))) < 300
+
+
+def test_megabyte_of_blanks_is_quoted() -> None:
+    """A pattern that backtracks over them would not end for hours."""
+    assert quoted(" " * (1 << 20)).endswith(" ...")

@@ -16,8 +16,10 @@ from typing import Final
 
 from holdfast_common.protocol.redact import contains_api_key, quoted
 
-_BLANK: Final = re.compile(r"\A[\s\u200b\ufeff]+|(?<![\s\u200b\ufeff])[\s\u200b\ufeff]+\Z")
+_VISIBLE: Final = re.compile(r"[^\s\u200b\ufeff](?:.*[^\s\u200b\ufeff])?", re.DOTALL)
 _QUOTES: Final = ('""', "''", "``", "\u201c\u201d", "\u2018\u2019", "\u201e\u201c")
+_QUOTE_PAIRS_MAX: Final = 8
+"""Each pair takes a pass over the text, and routers clean their clients' text too."""
 _DIGITS_MAX: Final = 40
 INTEGER_MAX: Final = 2**63 - 1
 _SIZE: Final = re.compile(r"(\d{1,19}(?:\.\d{1,9})?)\s*(?:([kmgt])(i?))?b?", re.IGNORECASE | re.ASCII)
@@ -25,10 +27,17 @@ _SIZE: Final = re.compile(r"(\d{1,19}(?:\.\d{1,9})?)\s*(?:([kmgt])(i?))?b?", re.
 
 def clean_input(text: str) -> str:
     """Remove what editors, shells and env files leave around a value: whitespace, a byte-order mark and quotes."""
-    text = _BLANK.sub("", text)
-    while len(text) > 1 and text[0] + text[-1] in _QUOTES:
-        text = _BLANK.sub("", text[1:-1])
+    text = _strip(text)
+    for _ in range(_QUOTE_PAIRS_MAX):
+        if len(text) < 2 or text[0] + text[-1] not in _QUOTES:
+            break
+        text = _strip(text[1:-1])
     return text
+
+
+def _strip(text: str) -> str:
+    visible = _VISIBLE.search(text)
+    return visible[0] if visible else ""
 
 
 def read_env(name: str, environment: Mapping[str, str] = os.environ) -> str:
