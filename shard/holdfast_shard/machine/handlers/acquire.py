@@ -58,17 +58,19 @@ from holdfast_shard.machine.table.rows import (
 )
 
 from .responses import (
-    BUSY,
     DEFAULT_OPTIONS,
     KEY_WITHOUT_TTL_ERROR,
     NOT_HELD,
     OK,
     QUEUED,
     RETRY,
+    busy,
     invalid,
     lease_ended,
     length_error,
     name_error,
+    ok,
+    queued,
     refused,
     refused_for_memory,
     ttl_error,
@@ -160,7 +162,7 @@ class Acquire:
             delegated_tokens = 0
             if options.mode == CACHE:
                 lock_table.drop_if_free(lock)
-                return (BUSY, 0, 0, self._busy_detail(lock))
+                return busy(detail=self._busy_detail(lock))
         if lock.held is not None or lock.queue is not None or lock.delayed_until > lock_table.clock:
             return self._acquire_contended(lock, client, session, seq, ttl, wait, options, sdk_held)
         if delegated_tokens > 0 and session is None and _may_be_delegated(client.tenant, ttl, options):
@@ -248,7 +250,7 @@ class Acquire:
         self._lock_table.note_contention(lock.tenant, lock.slot, lock.name, NO_WAIT)
         lock.tenant.stats.note_failure(FOUND_BUSY)
         holder = self._lock_table.describe_holder(lock)
-        return (BUSY, 0, 0, [*self._busy_detail(lock), holder] if holder else self._busy_detail(lock))
+        return busy(detail=[*self._busy_detail(lock), holder] if holder else self._busy_detail(lock))
 
     def _acquire_contended(
         self,
@@ -282,7 +284,7 @@ class Acquire:
             lock_table.recall(delegated)
             # A steal, a negative cache entry and a request that could not queue all depend on whether the lock is in
             # use, which is known only after the hold is settled.
-            return RETRY if mode != CACHE else (BUSY, 0, 0, self._busy_detail(lock))
+            return RETRY if mode != CACHE else busy(detail=self._busy_detail(lock))
         holders = lock.holders
         # A steal that is compatible with the current holders revokes none of them. It only skips the queue.
         if lock.delayed_until <= lock_table.clock and (lock.queue is None or options.steal):
@@ -295,7 +297,7 @@ class Acquire:
         if options.steal and not (holders and holders[0].mode == CACHE):
             return self._steal(lock, client, session, seq, ttl, wait, options, sdk_held)
         if mode == CACHE:
-            return (BUSY, 0, 0, self._busy_detail(lock))
+            return busy(detail=self._busy_detail(lock))
         if wait == 0:
             return self._refuse_busy(lock)
         return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
@@ -321,7 +323,7 @@ class Acquire:
                 item.flags |= SEEN_BY_RETRY
             if lock_table.level >= HARDENED_LEVEL:
                 item.renewer = None  # the caller of this copy relies on the current deadline
-            return (OK, item.token, item.lease.deadline - lock_table.clock, None)
+            return ok(token=item.token, valid_ms=item.lease.deadline - lock_table.clock)
         if item is not None and not lock_table.has_wait_ended(item):
             lock_table.end_ticket(item, Reason.CANCELLED)
             lock_table.grant_next(lock)
@@ -345,7 +347,7 @@ class Acquire:
                 return refused(Status.ALREADY_HELD, hold.token)
             hold.acquire_count += 1
             self._lock_table.notify_changed(lock)
-            return (OK, hold.token, session.deadline - self._lock_table.clock, None)
+            return ok(token=hold.token, valid_ms=session.deadline - self._lock_table.clock)
         if lock.queue is None or not session.waiting:
             return None
         waiters: Iterable[Waiter] = session.waiting.values()
@@ -461,7 +463,7 @@ class Acquire:
         waiter.sdk_held = sdk_held
         lock_table.enqueue(lock, waiter)
         self._record_steal(lock, options, has_stolen=False)
-        return (QUEUED, 0, lease.deadline - lock_table.clock, detail)
+        return queued(valid_ms=lease.deadline - lock_table.clock, detail=detail)
 
     def _busy_detail(self, lock: Lock) -> list[int]:
         """Return [number of waiters, ms until the first holder's lease expires, ms of lock delay left]."""

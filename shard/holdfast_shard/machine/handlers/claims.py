@@ -42,7 +42,7 @@ from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 from .acquire import Acquire
 from .backlog import Backlog
 from .expiry import Expiry
-from .responses import BUSY, OK, QUEUED, RETRY, invalid, name_error, refused, refused_for_memory
+from .responses import QUEUED, RETRY, busy, invalid, name_error, ok, refused, refused_for_memory
 
 
 class Claims:
@@ -86,11 +86,11 @@ class Claims:
             self._expiry.expire_name(tenant, slot, name)
         # Serve the waiting claims first, so that this one cannot overtake them.
         self.backlog.grant_freed_locks()
-        busy: dict[int, Lock] = {}
+        in_use: dict[int, Lock] = {}
         for index, (slot, name) in enumerate(zip(slots, names, strict=True)):
             lock = lock_table.find(tenant, slot, name)
             if lock is not None and not lock_table.is_free(lock):
-                busy[index] = lock
+                in_use[index] = lock
             elif not lock_table.work_budget.is_deferred(tenant.number, (GRANT_TO_CLAIM, slot, name)):
                 return self._grant(client, seq, slot, name, ttl, options, sdk_held)
         while not names and (arrival := tenant.offer_index.earliest_under(prefix)) != NOT_FOUND:
@@ -102,11 +102,11 @@ class Claims:
             if lock_table.work_budget.steps_left < 0:
                 return RETRY
         if not wait:
-            return (BUSY, 0, 0, [0, 0, 0, [index for index, lock in busy.items() if self._may_be_unused(lock)]])
+            return busy(detail=[0, 0, 0, [index for index, lock in in_use.items() if self._may_be_unused(lock)]])
         if names and tenant.number in lock_table.paused:
             return refused_for_memory(tenant, RESOURCE_WAITERS)
         pool_key = "\n".join(["", *sorted(set(names))]) if names else prefix
-        to_recall = {lock: None for lock in busy.values() if lock.queue is None and not lock_table.is_claimable(lock)}
+        to_recall = {lock: None for lock in in_use.values() if lock.queue is None and not lock_table.is_claimable(lock)}
         answer = self._queue(client, seq, pool_key, ttl, wait, options, sdk_held)
         for lock in to_recall if answer[0] == QUEUED else {}:
             lock_table.recall_unused(lock)
@@ -140,7 +140,7 @@ class Claims:
         hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
         hold.flags = SDK_HELD if sdk_held else 0
         self._share_offer_quota(hold)
-        return (OK, hold.token, ttl, name)
+        return ok(token=hold.token, valid_ms=ttl, detail=name)
 
     def _share_offer_quota(self, hold: Hold) -> None:
         """Make the new hold use the same unit of quota as the offer that it claimed. Offers can then be claimed even

@@ -67,7 +67,7 @@ from holdfast_shard.machine.table.rows import (
 from .ranking import ranked_page
 from .recipe_reads import job_page, queue_page
 from .redis_keys import visible_deadline
-from .responses import RETRY
+from .responses import NOT_HELD, RETRY, invalid, ok, refused
 
 GRANT_KIND_NAMES = ("free", "queued", "stolen")
 SLOTS_PER_ROW = 16
@@ -109,32 +109,26 @@ class Inspection:
                 if self._is_unsettled(tenant, slot, name):
                     return RETRY
                 holders_max = 1 if token == FIRST_HOLDER_ONLY else HOLDERS_SHOWN_MAX
-                return (int(Status.OK), 0, 0, self.read_lock(tenant, slot, name, budget, holders_max))
+                return ok(detail=self.read_lock(tenant, slot, name, budget, holders_max))
             case Kind.CHECK:
                 return self._check_token(tenant, slot, name, token)
             case Kind.LIST:
                 return _with_cost(self._list_locks(tenant, name, options, budget), rows_before, budget)
             case Kind.WAITERS:
-                return _with_cost(
-                    (int(Status.OK), 0, 0, self._list_waiters(tenant, slot, name, budget)), rows_before, budget
-                )
+                return _with_cost(ok(detail=self._list_waiters(tenant, slot, name, budget)), rows_before, budget)
             case Kind.HISTORY:
-                return _with_cost(
-                    (int(Status.OK), 0, 0, self._read_history(tenant, name, options, budget)), rows_before, budget
-                )
+                return _with_cost(ok(detail=self._read_history(tenant, name, options, budget)), rows_before, budget)
             case Kind.CONTENDED:
-                return _with_cost(
-                    (int(Status.OK), 0, 0, self._list_contended(tenant, name, options, budget)), rows_before, budget
-                )
+                return _with_cost(ok(detail=self._list_contended(tenant, name, options, budget)), rows_before, budget)
             case Kind.JOBS:
                 jobs = job_page(
                     self._lock_table, tenant, name, options.cursor, _page_size(options), token == ONLY_TROUBLED,
                     self._lock_view, budget,
                 )  # fmt: skip
-                return _with_cost((int(Status.OK), 0, 0, jobs), rows_before, budget)
+                return _with_cost(ok(detail=jobs), rows_before, budget)
             case Kind.QUEUES:
                 queues = queue_page(self._lock_table, tenant, name, options.cursor, _page_size(options), budget)
-                return _with_cost((int(Status.OK), 0, 0, queues), rows_before, budget)
+                return _with_cost(ok(detail=queues), rows_before, budget)
             case Kind.SESSIONS:
                 return _with_cost(self._list_sessions(tenant, options, budget), rows_before, budget)
             case Kind.HOLDS if options.session:
@@ -150,16 +144,16 @@ class Inspection:
                     else self._read_holds(session, _UNKNOWN_END, budget)
                 )
                 left_ms = 0 if session is None else session.deadline - self._lock_table.clock
-                return _with_cost((int(Status.OK), 0, left_ms, held), rows_before, budget)
+                return _with_cost(ok(valid_ms=left_ms, detail=held), rows_before, budget)
             case Kind.HOLDS | Kind.TICKETS if client is None:
-                return (int(Status.UNREGISTERED), 0, 0, None)
+                return refused(Status.UNREGISTERED)
             case Kind.HOLDS if client is not None:
                 ended = client.end_reasons.get(lease, _UNKNOWN_END)
                 held = self._read_holds(client.leases.get(lease), ended, budget)
-                return _with_cost((int(Status.OK), 0, 0, held), rows_before, budget)
+                return _with_cost(ok(detail=held), rows_before, budget)
             case Kind.TICKETS if client is not None:
-                return (int(Status.OK), 0, 0, self._read_ticket(client, lease, token, name))
-        return (int(Status.INVALID), 0, 0, "unknown kind of read operation")
+                return ok(detail=self._read_ticket(client, lease, token, name))
+        return invalid("unknown kind of read operation")
 
     # Locks.
 
@@ -293,12 +287,12 @@ class Inspection:
         lock = self._lock_table.find(tenant, slot, name)
         hold = None if lock is None else lock.find_hold(token)
         if lock is None or hold is None or self._lock_table.has_ended(hold):
-            return (int(Status.NOT_HELD), 0, 0, None)
+            return NOT_HELD
         if isinstance(hold, DelegatedHold):
             # Even if the client has long been silent, the group cannot tell which token of the range is in use.
             self._schedule_recall(lock)
             return RETRY
-        return (int(Status.OK), token, 0, None)
+        return ok(token=token)
 
     def _list_locks(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> Answer:
         """Return a page of locks, ordered by slot and name. The cursor is the last position read. A page may be short
@@ -314,7 +308,7 @@ class Inspection:
             page = ranked_page(
                 self._lock_table, tenant, prefix, (start, after), encoded_ranking, self._lock_view, budget
             )
-            return _INVALID_RANKING if page is None else (int(Status.OK), 0, 0, page)
+            return _INVALID_RANKING if page is None else ok(detail=page)
         views: list[LockView] = []
         tables, tenant_number = self._lock_table.locks_by_slot, tenant.number
         # Most tenants use few slots. Skipping the others is cheap, and is the only cost of an empty list.
@@ -324,7 +318,7 @@ class Inspection:
             if slot > start:
                 after = ""
             if budget.is_exhausted and slot != used_slots[0]:  # read at least one slot, so that every page advances
-                return (int(Status.OK), 0, 0, LockPage(views, f"{slot}:{after}"))
+                return ok(detail=LockPage(views, f"{slot}:{after}"))
             names = tables[slot][tenant_number]
             ordered, scanned = self._lock_table.name_order.starting_at(tenant_number, slot, names, max(after, prefix))
             budget.rows_left -= scanned
@@ -342,8 +336,8 @@ class Inspection:
                     skipped += 1
                 is_full = len(views) >= limit or skipped >= LIST_PAGE_MAX
                 if is_full or budget.bytes_left <= 0 or budget.rows_left <= rows_end:
-                    return (int(Status.OK), 0, 0, LockPage(views, f"{slot}:{name}"))
-        return (int(Status.OK), 0, 0, LockPage(views, ""))
+                    return ok(detail=LockPage(views, f"{slot}:{name}"))
+        return ok(detail=LockPage(views, ""))
 
     # Leases and tickets.
 
@@ -414,7 +408,7 @@ class Inspection:
             views.append(self._session_view(sessions[session_id]))
         budget.rows_left -= scanned or rows_read
         budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) + len(view.process) for view in views)
-        return (int(Status.OK), 0, 0, SessionPage(views, cursor))
+        return ok(detail=SessionPage(views, cursor))
 
     def _session_view(self, lease: Session) -> SessionView:
         return SessionView(
@@ -438,8 +432,8 @@ class Inspection:
 
 _UNKNOWN_END = (0, int(Reason.RELEASED), "")
 """The (time, reason, text) that is reported for an ended lease when the group no longer has a record of it."""
-_INVALID_CURSOR: Answer = (int(Status.INVALID), 0, 0, "cursor must be a value returned by a previous page")
-_INVALID_RANKING: Answer = (int(Status.INVALID), 0, 0, "the ranking is malformed")
+_INVALID_CURSOR: Answer = invalid("cursor must be a value returned by a previous page")
+_INVALID_RANKING: Answer = invalid("the ranking is malformed")
 
 
 def _estimate_size(view: HolderView | WaiterView | PastHold) -> int:
@@ -474,7 +468,7 @@ def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
     ``is_announced`` means that another group has recorded that the session holds locks here.
     """
     if part is None or part.revoke_reason:
-        return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoke_reason, part.text])
+        return refused(Status.LEASE_ENDED, [0, ""] if part is None else [part.revoke_reason, part.text])
     budget.bytes_left -= len(part.metadata) + len(part.notes)
     opened_by = (part.client.number, part.number)
     has_holds = bool(part.held)
@@ -491,7 +485,7 @@ def _read_session_part(part: Session | None, budget: ReadBudget) -> Answer:
         is_counted=part.is_counted,
         can_count=part.client.tenant.sessions < part.client.tenant.sessions_max,
     )
-    return (int(Status.OK), 0, 0, view)
+    return ok(detail=view)
 
 
 def _lease_summary(lease: Lease) -> HoldsView:

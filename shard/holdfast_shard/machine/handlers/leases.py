@@ -51,10 +51,12 @@ from .responses import (
     OK,
     RETRY,
     being_revoked,
+    changed,
     invalid,
     lease_ended,
     length_error,
     name_error,
+    ok,
     refused,
     refused_for_memory,
     ttl_error,
@@ -101,7 +103,7 @@ class Leases:
         if lock_table.level >= HARDENED_LEVEL:
             process = client.process or lock_table.caller.partition(PROCESS_SEPARATOR)[2]
         lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process, is_counted)
-        return (OK, 0, ttl, None)
+        return ok(valid_ms=ttl)
 
     def _uncounted_parts(self, tenant: Tenant) -> int:
         parts = self._lock_table.sessions.get(tenant.number)
@@ -165,7 +167,8 @@ class Leases:
             part.notes = pack_notes(notes) if notes else b""
         if not notes:
             return answer
-        return (answer[0], answer[1], answer[2], [any(note.is_excused for note in notes.values()), max(notes)])
+        status, token, valid_ms, _ = answer
+        return (status, token, valid_ms, [any(note.is_excused for note in notes.values()), max(notes)])
 
     def keepalive(self, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int) -> Answer:
         """Extend a lease, identified by ``session_id`` or, if that is empty, by ``lease_number``.
@@ -185,20 +188,20 @@ class Leases:
         if isinstance(item, Hold):
             # A revoked hold must end at the deadline that its holder was given, so do not extend its plain lease.
             if item.revocation is not None:
-                return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
+                return changed(valid_ms=lease.deadline - self._lock_table.clock)
             if item.mode == CACHE:
                 return invalid("a cached 'not held' is not extended")
             if isinstance(item, DelegatedHold) and item.recall_deadline:
                 # The client may have missed the recall event. CHANGED makes it read the state of its hold.
-                return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
+                return changed(valid_ms=lease.deadline - self._lock_table.clock)
             if item.renewer is not None:
                 self._lock_table.before_lease_change(lease)
                 item.renewer = None
         self._lock_table.extend(lease, ttl)
         if isinstance(lease, Session) and self._lock_table.level >= REVOKING_LEVEL:
             self._lock_table.acknowledge_losses(lease, known_change)
-        status = OK if known_change == lease.change_number else CHANGED
-        return (status, 0, lease.deadline - self._lock_table.clock, None)
+        valid_ms = lease.deadline - self._lock_table.clock
+        return ok(valid_ms=valid_ms) if known_change == lease.change_number else changed(valid_ms=valid_ms)
 
     def confirm_delegations(self, client: Client) -> Answer:
         """List the client's delegated holds that have been recalled, which confirms all its others.
@@ -208,8 +211,8 @@ class Leases:
         """
         recalled = client.recalled_leases or set()
         if len(recalled) > RECALLS_LISTED_MAX:
-            return (CHANGED, 0, 0, None)
-        return (OK, 0, SETTLE_MS_MAX, [client.tenant.held, client.tenant.held_max, sorted(recalled)])
+            return changed()
+        return ok(valid_ms=SETTLE_MS_MAX, detail=[client.tenant.held, client.tenant.held_max, sorted(recalled)])
 
     def end(self, client: Client, lease_number: int, options: Options, loss: Loss | None) -> Answer:
         """End the client's own lease, or end the session ``options.session`` regardless of which client opened it.
@@ -280,7 +283,7 @@ class Leases:
             lock_table.before_lock_change(lock)
             lock_table.note_renewer(hold, client)
         lock_table.extend(lease, ttl)
-        return (OK, token, lease.deadline - lock_table.clock, None)
+        return ok(token=token, valid_ms=lease.deadline - lock_table.clock)
 
     def _hand_over(self, client: Client, hold: Hold, session_id: bytes) -> Answer:
         """Move a hold from its own lease into a session.
@@ -305,7 +308,11 @@ class Leases:
             lock_table.hand_over(hold, session)
             if was_empty:
                 session.is_announced = False
-        return (OK, hold.token, session.deadline - lock_table.clock, True if session.is_announced else None)
+        return ok(
+            token=hold.token,
+            valid_ms=session.deadline - lock_table.clock,
+            detail=True if session.is_announced else None,
+        )
 
     def set_metadata(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
         """Change the metadata of the hold with this token."""

@@ -25,7 +25,19 @@ from holdfast_shard.machine.table.rows import (
 
 from .job_runs import JobRuns
 from .release import Release
-from .responses import BUSY, CHANGED, DONE, NOT_HELD, OK, RETRY, invalid, name_error, refused, refused_for_memory
+from .responses import (
+    DONE,
+    NOT_HELD,
+    OK,
+    RETRY,
+    busy,
+    changed,
+    invalid,
+    name_error,
+    ok,
+    refused,
+    refused_for_memory,
+)
 
 GATE: Final = int(MarkKind.GATE)
 
@@ -45,7 +57,7 @@ class Marks:
         if mark_kind == GATE and value < restored.gate_floor and is_lifted(value):
             lock = self._lock_table.find(client.tenant, slot, name)
             gate = None if lock is None else lock.mark(GATE)
-            return (BUSY, max(restored.gate_floor, 0 if gate is None else gate.value), 0, None)
+            return busy(token=max(restored.gate_floor, 0 if gate is None else gate.value))
         if mark_kind == WINDOW and restored.window_floor and value <= restored.window_floor:
             return self._refuse_used_window(client.tenant, slot, name, ttl)
         return self._create_or_raise_mark(client.tenant, slot, name, mark_kind, value, ttl)
@@ -57,7 +69,7 @@ class Marks:
         """
         floor = self._lock_table.restore_guards.window_floor
         answer = self._create_or_raise_mark(tenant, slot, name, WINDOW, floor, ttl)
-        return (BUSY, floor, 0, None) if answer[0] == OK else answer
+        return busy(token=floor) if answer[0] == OK else answer
 
     def _create_or_raise_mark(
         self, tenant: Tenant, slot: int, name: str, mark_kind: int, value: int, ttl: int
@@ -71,7 +83,7 @@ class Marks:
         mark = None if lock is None else lock.mark(mark_kind)
         if mark is not None:
             if value < mark.value or (value == mark.value and mark_kind == WINDOW):
-                return (BUSY, mark.value, 0, None)
+                return busy(token=mark.value)
             lock_table.raise_mark(mark, value, until)
             return DONE
         if tenant.number in lock_table.paused:
@@ -84,7 +96,7 @@ class Marks:
         if mark_kind == OFFER:
             lock_table.recall_unused(lock)
             lock_table.wake_claims(lock)
-        return (OK, 1, 0, None)
+        return ok(token=1)
 
     def withdraw(self, client: Client, slot: int, name: str, token: int) -> Answer:
         """Remove the offer that makes a lock name available to claims.
@@ -102,7 +114,7 @@ class Marks:
         if offer is None:
             return DONE if token else NOT_HELD
         if token and token <= offer.value:
-            return (CHANGED, 0, 0, None)
+            return changed()
         lock_table.remove_mark(offer)
         return DONE
 

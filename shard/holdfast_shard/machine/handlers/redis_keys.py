@@ -39,7 +39,19 @@ from holdfast_shard.machine.table.rows import (
 )
 from holdfast_shard.machine.table.timers import NEVER
 
-from .responses import BUSY, CHANGED, DONE, OK, RETRY, invalid, length_error, name_error, refused, refused_for_memory
+from .responses import (
+    DONE,
+    OK,
+    RETRY,
+    busy,
+    changed,
+    invalid,
+    length_error,
+    name_error,
+    ok,
+    refused,
+    refused_for_memory,
+)
 
 _FOREIGN: Final = int(KeyType.FOREIGN)
 _STRING: Final = int(KeyType.STRING)
@@ -79,10 +91,10 @@ class RedisKeys:
             lock_table.free(hold, RELEASED)
             return self._grant(lock, self._deadline(ttl), options)
         if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled_hold(lock) is not None):
-            return (CHANGED, 0, 0, None)
+            return changed()
         lock_table.note_contention(tenant, slot, name, NO_WAIT)
         tenant.stats.note_failure(FOUND_BUSY)
-        return (BUSY, 0, 0, self._view(lock))
+        return busy(detail=self._view(lock))
 
     def update(
         self, client: Client, slot: int, name: str, token: int, deadline: int, ttl: int, options: Options
@@ -98,7 +110,7 @@ class RedisKeys:
             return refusal
         lock = self._find(tenant, slot, name)
         if lock is None:
-            return (BUSY, 0, 0, KeyView(_FREE))
+            return busy(detail=KeyView(_FREE))
         delegated = lock_table.unsettled_hold(lock)
         if delegated is not None:
             lock_table.recall(delegated)
@@ -106,13 +118,13 @@ class RedisKeys:
             return RETRY
         key = lock.redis_key
         if key is None or not _matches(key, token, deadline, options.request):
-            return (BUSY, 0, 0, self._view(lock))
+            return busy(detail=self._view(lock))
         if new_type == _FREE:
             lock_table.free(key, RELEASED)
             lock_table.grant_next(lock)
             return DONE
         if key.revocation is not None:
-            return (BUSY, 0, 0, self._view(lock))
+            return busy(detail=self._view(lock))
         refusal = self._check_quota(tenant, held_units(options.metadata) - held_units(key.metadata))
         if refusal is not None:
             return refusal
@@ -182,7 +194,7 @@ class RedisKeys:
         lock.tenant.timers.discard(key.lease)
         key.lease.deadline = deadline
         lock.tenant.timers.add(key.lease, deadline)
-        return (OK, key.token, 0, None)
+        return ok(token=key.token)
 
     def _find(self, tenant: Tenant, slot: int, name: str) -> Lock | None:
         """Free the name's ended holds, and return its row if it still has one."""

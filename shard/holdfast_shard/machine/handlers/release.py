@@ -44,6 +44,7 @@ from .responses import (
     invalid,
     length_error,
     name_error,
+    ok,
 )
 
 
@@ -91,10 +92,10 @@ class Release:
             until = 0 if on_behalf == RELEASED_BY_HOLDER else _relied_on_until(hold, client)
         if until > lock_table.clock:
             lock_table.revoke(hold, Reason.RELEASED, "", until)
-            return (OK, 0, 0, (hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)
+            return ok(detail=(hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)
         answer: Answer = DONE
         if hold.revocation is not None and on_behalf == RELEASED_BY_HOLDER and lock_table.level >= DISTRIBUTED_LEVEL:
-            answer = (OK, 0, 0, [hold.revocation.reason, hold.revocation.text])
+            answer = ok(detail=[hold.revocation.reason, hold.revocation.text])
         if hold.acquire_count > 1:
             lock_table.before_lock_change(lock)
             hold.acquire_count -= 1
@@ -189,7 +190,7 @@ class Release:
                 hold.flags &= ~SDK_HELD
             elif hold.flags & SDK_HELD:
                 hold.renewer = _AWAITING_RENEWER
-        return (OK, token, hold.lease.deadline - lock_table.clock, None)
+        return ok(token=token, valid_ms=hold.lease.deadline - lock_table.clock)
 
     def cancel(self, client: Client, seq: int, slot: int, name: str, lease_number: int, acquire_seq: int) -> Answer:
         """Cancel the acquire with sequence number ``acquire_seq``. Free its hold or waiter, and ensure that a delayed

@@ -51,6 +51,23 @@ KEY_WITHOUT_TTL_ERROR: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
 """The response to an attempt to revoke a key that has no deadline at which the revocation could end it."""
 
 
+# The grant of a free lock builds its tuple directly, which saves a call on the most frequent path.
+def ok(*, token: int = 0, valid_ms: int = 0, detail: object = None) -> Answer:
+    return (OK, token, valid_ms, detail)
+
+
+def queued(*, valid_ms: int, detail: object) -> Answer:
+    return (QUEUED, 0, valid_ms, detail)
+
+
+def busy(*, token: int = 0, detail: object = None) -> Answer:
+    return (BUSY, token, 0, detail)
+
+
+def changed(*, valid_ms: int = 0, detail: object = None) -> Answer:
+    return (CHANGED, 0, valid_ms, detail)
+
+
 def refused(status: Status, detail: object = None) -> Answer:
     return (int(status), 0, 0, detail)
 
@@ -110,4 +127,4 @@ def lease_ended(client: Client, lease_number: int, lease: Lease | None) -> Answe
 
 def being_revoked(revocation: Revocation, clock: int) -> Answer:
     """Return the response to an attempt to renew a revoked hold."""
-    return (CHANGED, 0, revocation.until - clock, [revocation.reason, revocation.text])
+    return changed(valid_ms=revocation.until - clock, detail=[revocation.reason, revocation.text])
