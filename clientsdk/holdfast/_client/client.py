@@ -296,15 +296,15 @@ class Client(LocalObject):
             self._semaphore_class,
             self._transport,
             name,
-            capacity,
-            permits,
-            ttl,
-            wait,
-            metadata,
-            lock_delay,
-            None,
-            renew,
-            release,
+            capacity=capacity,
+            permits=permits,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            session=None,
+            renew=renew,
+            release=release,
         )
         return lock if max_duration is None else lock._with_max_duration(max_duration)
 
@@ -370,7 +370,18 @@ class Client(LocalObject):
         if unknown:
             raise keyword_error(self.steal, unknown)
         core = session.core if session is not None else None
-        lock = new_steal(self._lock_class, self._transport, name, ttl, wait, metadata, core, reason, now, renew)
+        lock = new_steal(
+            self._lock_class,
+            self._transport,
+            name,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            session=core,
+            reason=reason,
+            now=now,
+            renew=renew,
+        )
         await lock._with_max_duration(max_duration).acquire()
         lock.clear_steal_options()
         if now and self._agent is not None:
@@ -528,7 +539,19 @@ class Client(LocalObject):
                 wait=wait, metadata=metadata, max_duration=max_duration,
             )  # fmt: skip
             return OnceDecorator(name, create)
-        once = new_once(Once, self._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
+        once = new_once(
+            Once,
+            self._transport,
+            name,
+            every=every,
+            retry=retry,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            timezone=timezone,
+            offset=offset,
+            tolerance=tolerance,
+        )
         return once._with_max_duration(max_duration)
 
     @hide_unknown

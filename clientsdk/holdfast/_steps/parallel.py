@@ -153,7 +153,18 @@ async def request_each(
         answered_before = len(answers)
         try:
             for name, call in calls:
-                CoordinatingCall(core, call, int(kind), name, token, options, None, ttl_ms, lease, parallel.trace)
+                CoordinatingCall(
+                    core,
+                    call,
+                    kind=int(kind),
+                    name=name,
+                    token=token,
+                    options=options,
+                    group=None,
+                    ttl_ms=ttl_ms,
+                    lease=lease,
+                    trace=parallel.trace,
+                )
                 parallel.trace = None  # only the first operation carries the trace context
             for name, call in calls:
                 try:

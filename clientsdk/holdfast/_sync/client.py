@@ -275,7 +275,18 @@ class Client(LocalObject):
             )  # fmt: skip
         holder = self._holder
         lock = new_semaphore(
-            Lock, holder.transport, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
+            Lock,
+            holder.transport,
+            name,
+            capacity=capacity,
+            permits=permits,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            session=None,
+            renew=renew,
+            release=release,
         )
         if max_duration is not None:
             lock._with_max_duration(max_duration)
@@ -335,7 +346,16 @@ class Client(LocalObject):
             raise keyword_error(self.steal, unknown)
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(
-            Lock, holder.transport, name, ttl, wait, metadata, core() if core else None, reason, now, renew
+            Lock,
+            holder.transport,
+            name,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            session=core() if core else None,
+            reason=reason,
+            now=now,
+            renew=renew,
         )
         lock._with_max_duration(max_duration)._bind(holder, core, 0).acquire()
         lock.clear_steal_options()
@@ -479,7 +499,17 @@ class Client(LocalObject):
             )  # fmt: skip
             return OnceDecorator(name, create)
         once = new_once(
-            Once, self._client._transport, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance
+            Once,
+            self._client._transport,
+            name,
+            every=every,
+            retry=retry,
+            ttl=ttl,
+            wait=wait,
+            metadata=metadata,
+            timezone=timezone,
+            offset=offset,
+            tolerance=tolerance,
         )
         return once._with_max_duration(max_duration)._bind(self._process)
 

@@ -196,7 +196,18 @@ class Session(LocalObject):
             return LockDecorator(name, create)
         core = self._core()
         lock = new_semaphore(
-            Lock, self._transport, name, capacity, permits, 0, wait, metadata, lock_delay, core, True, release
+            Lock,
+            self._transport,
+            name,
+            capacity=capacity,
+            permits=permits,
+            ttl=0,
+            wait=wait,
+            metadata=metadata,
+            lock_delay=lock_delay,
+            session=core,
+            renew=True,
+            release=release,
         )
         if max_duration is not None:
             lock._with_max_duration(max_duration)

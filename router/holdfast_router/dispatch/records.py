@@ -73,9 +73,18 @@ class PendingBatch:
     def copy_for(self, caller: object, arrived: float, deadline: float) -> PendingBatch:
         """Return a copy of this unsent batch whose outcome goes to ``caller``."""
         copy = PendingBatch(
-            caller, self.request, self.kind, self.body, deadline, self.client, self.operations, self.tenant,
-            self.weight, self.priority, arrived,
-        )  # fmt: skip
+            caller=caller,
+            request_id=self.request,
+            kind=self.kind,
+            body=self.body,
+            deadline=deadline,
+            client=self.client,
+            operations=self.operations,
+            tenant=self.tenant,
+            weight=self.weight,
+            priority=self.priority,
+            arrived=arrived,
+        )
         copy.scan_kinds, copy.started_s, copy.trace, copy.is_charge_deferred = (
             self.scan_kinds,
             self.started_s,

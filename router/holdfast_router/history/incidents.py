@@ -111,10 +111,21 @@ def _record_of(tenant: str, found: FoundRecord, incident: Incident, key_prefix: 
     holder, token = (incident.holder, incident.token) if is_visible else (Party(), 0)
     waiter = incident.waiter
     return LockRecord(
-        tenant, record.name, record.at_ms, incident.reason, incident.detail, incident.took_ms,
-        holder.description, token, holder.client, holder.key, waiter.description, waiter.client, waiter.key,
-        incident.trace_id,
-    )  # fmt: skip
+        tenant=tenant,
+        name=record.name,
+        at_ms=record.at_ms,
+        reason=incident.reason,
+        detail=incident.detail,
+        took_ms=incident.took_ms,
+        holder=holder.description,
+        token=token,
+        holder_client=holder.client,
+        holder_key=holder.key,
+        waiter=waiter.description,
+        waiter_client=waiter.client,
+        waiter_key=waiter.key,
+        trace_id=incident.trace_id,
+    )
 
 
 class _Cursors:

@@ -52,7 +52,16 @@ class Scope:
     ) -> FindRecords:
         owner = None if self.tenant is None else owner_of(self.tenant)
         return FindRecords(
-            self.caller, list(kinds), owner, since_ms, until_ms, limit, self.prefix, key, after, oldest_first
+            caller=self.caller,
+            kinds=list(kinds),
+            owner=owner,
+            since_ms=since_ms,
+            until_ms=until_ms,
+            limit=limit,
+            prefix=self.prefix,
+            key=key,
+            after=after,
+            oldest_first=oldest_first,
         )
 
 

@@ -94,12 +94,19 @@ def _stored(trace: Trace, router: RouterRecord) -> StoredTrace:
     shift_ns = trace.shift_ms * 10**6
     spans = [
         StoredSpan(
-            span.span_id, span.parent_id, span.name, span.start_ns + shift_ns, span.end_ns + shift_ns,
-            {name: value for name, value in span.attributes.items() if name != "holdfast.tenant"},
-            span.kind, span.service, span.instance, span.error,
+            span_id=span.span_id,
+            parent_id=span.parent_id,
+            name=span.name,
+            start_ns=span.start_ns + shift_ns,
+            end_ns=span.end_ns + shift_ns,
+            attributes={name: value for name, value in span.attributes.items() if name != "holdfast.tenant"},
+            kind=span.kind,
+            service=span.service,
+            instance=span.instance,
+            error=span.error,
         )
         for span in trace.spans
-    ]  # fmt: skip
+    ]
     root = trace.spans.index(trace.root)
     return StoredTrace(
         spans[root], spans[:root], spans[root + 1 :], trace.contended, trace.front, trace.request_id,

@@ -186,13 +186,25 @@ class _Search:
 
 
 def _usage_day(owner: Owner, tenant: Tenant | None, last: Reading, start_ms: int, day: Day) -> UsageDay:
+    number, created_ms = owner
     lock_ms, grants, writes, reads = day.counts
     display = tenant.display if tenant else last.display or last.tenant
     date = time.strftime("%Y-%m-%d", time.gmtime(start_ms // 1000))
     return UsageDay(
-        last.tenant, *owner, display, tenant is None, date, day.from_ms, day.to_ms, lock_ms, grants, writes, reads,
-        sorted(day.flags),
-    )  # fmt: skip
+        tenant=last.tenant,
+        number=number,
+        created_ms=created_ms,
+        display=display,
+        deleted=tenant is None,
+        day=date,
+        from_ms=day.from_ms,
+        to_ms=day.to_ms,
+        lock_ms=lock_ms,
+        grants=grants,
+        writes=writes,
+        reads=reads,
+        flags=sorted(day.flags),
+    )
 
 
 def _cursor(owner: Owner, start_ms: int = 0) -> str:

@@ -272,7 +272,20 @@ class MetaMachine(BaseMachine):
             if replaced:
                 after["replaces"] = ", ".join(map(str, replaced))
             self.tenancy.audit.append(
-                AuditRecord(0, join.when_ms, -1, "", "", "", "", "node.join", OPERATOR, f"node {node}", {}, after)
+                AuditRecord(
+                    seq=0,
+                    when_ms=join.when_ms,
+                    actor_tenant=-1,
+                    actor="",
+                    key="",
+                    key_name="",
+                    address="",
+                    action="node.join",
+                    tenant=OPERATOR,
+                    target=f"node {node}",
+                    before={},
+                    after=after,
+                )
             )
         return Status.OK
 

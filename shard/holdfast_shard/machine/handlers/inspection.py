@@ -206,12 +206,23 @@ class Inspection:
         revoke_reason, deadline = _revocation_and_deadline(hold)
         caller, _, process = hold.caller.partition(PROCESS_SEPARATOR)
         view = HolderView(
-            hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
-            hold.metadata or lease.metadata, clock - hold.granted_at, deadline - clock,
-            GRANT_KIND_NAMES[hold.grant_kind],
-            revoke_reason, hold.acquire_count,
-            isinstance(hold, DelegatedHold), caller, bool(hold.arrival), process,
-        )  # fmt: skip
+            token=hold.token,
+            mode=hold.mode,
+            permits=hold.permits,
+            client=lease.client.number,
+            lease=lease.number,
+            session=lease.session,
+            metadata=hold.metadata or lease.metadata,
+            held_ms=clock - hold.granted_at,
+            remaining_ms=deadline - clock,
+            why=GRANT_KIND_NAMES[hold.grant_kind],
+            leaving=revoke_reason,
+            count=hold.acquire_count,
+            delegated=isinstance(hold, DelegatedHold),
+            caller=caller,
+            tree=bool(hold.arrival),
+            process=process,
+        )
         if hold.key_type:
             view.lease, view.key_type, view.deadline = 0, hold.key_type, visible_deadline(hold)
             view.remaining_ms = min(view.remaining_ms, KEY_TTL_MS_MAX)

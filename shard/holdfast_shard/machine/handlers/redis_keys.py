@@ -244,10 +244,17 @@ class RedisKeys:
     def export_key(self, key: Hold) -> MovedKey:
         lock, revocation = key.lock, key.revocation
         return MovedKey(
-            lock.tenant.number, lock.slot, lock.name, key.key_type, key.metadata, key.token,
-            self._remaining_ms(key.lease.deadline), self._lock_table.clock - key.granted_at, key.caller,
-            None if revocation is None else (revocation.reason, revocation.text),
-        )  # fmt: skip
+            tenant=lock.tenant.number,
+            slot=lock.slot,
+            name=lock.name,
+            key_type=key.key_type,
+            value=key.metadata,
+            token=key.token,
+            remaining_ms=self._remaining_ms(key.lease.deadline),
+            held_ms=self._lock_table.clock - key.granted_at,
+            caller=key.caller,
+            revocation=None if revocation is None else (revocation.reason, revocation.text),
+        )
 
     def drop_exported(self, key: Hold) -> None:
         lock_table, lock = self._lock_table, key.lock

@@ -244,8 +244,16 @@ class LeaseTable(RowTable):
     ) -> None:
         client = lease.client
         event = Event(
-            client.tenant.number, client.number, int(kind), seq, lease.number, name, token, deadline,
-            lease.change_number,
-            int(reason), text,
-        )  # fmt: skip
+            tenant=client.tenant.number,
+            client=client.number,
+            kind=int(kind),
+            seq=seq,
+            lease=lease.number,
+            name=name,
+            token=token,
+            deadline_ms=deadline,
+            change=lease.change_number,
+            reason=int(reason),
+            text=text,
+        )
         self.events.append(event)
