@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
+from holdfast_common.protocol.admin.requests import ListContended
 from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, NEWEST
 from holdfast_router.operations import polls
-from holdfast_shard.machine.table.account import FOUND_BUSY, NO_WAIT
+from holdfast_shard.machine.table.account import FOUND_BUSY
 from tests.simulation.plan import Plan
 from tests.simulation.processes import NodeMachine
 from tests.simulation.redis_line import RedisLine
@@ -210,7 +211,8 @@ def test_read_of_a_sorted_set_logs_the_clock(stage: Stage) -> None:
 def counted_polls(stage: Stage) -> tuple[int, int, int]:
     """Return the group's counts of failed acquires, samples of contention and writes."""
     machine = stage.leader.node.engine.machines[GROUP]
-    sampled = sum(sample[-1] // NO_WAIT for sample in machine._lock_table.tenants[TENANT].stats.contention)
+    _, contended = stage.operate("administer", ListContended())
+    sampled = sum(each.busy for each in contended.locks)
     return machine.failures_of(TENANT).counts[FOUND_BUSY], sampled, machine.totals_of(TENANT).writes
 
 
