@@ -238,6 +238,11 @@ class Parser:
         return statements
 
     def _statement(self) -> Node:
+        """Parse one statement.
+
+        A ``do`` block and the definition of a local function become an ``if`` without conditions, so that the
+        interpreter needs no further kinds of nodes. The definition does nothing, because each call carries the body.
+        """
         opener = self._token
         if self._accept("local"):
             if self._accept("function"):

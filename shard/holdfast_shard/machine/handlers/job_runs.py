@@ -69,6 +69,7 @@ class JobRuns:
         """End a run whose FINISH has recorded its window."""
         mark = hold.lock.job_mark
         if mark is not None and self._lock_table.level >= DISTRIBUTED_LEVEL:
+            # end_run ignores a hold that is not the job's run, and this run may have started without a MARK.
             self._lock_table.set_job(mark, replace(self._job_of(mark, ttl), token=hold.token))
             self._lock_table.end_run(hold, int(RunOutcome.SUCCEEDED))
 

@@ -206,6 +206,9 @@ class Leases:
     def confirm_delegations(self, client: Client) -> Answer:
         """List the client's delegated holds that have been recalled, which confirms all its others.
 
+        An agent may grant a delegated lock for only ``SETTLE_MS_MAX`` after a confirmation, so confirming each hold
+        separately would cost a write for every idle lock.
+
         The detail is [the tenant's held locks, its quota share, the lease numbers of the recalled holds]. The status is
         ``CHANGED`` if there are too many to list.
         """
