@@ -15,7 +15,7 @@ from holdfast_common.protocol._key_expiry import KeyExpiry
 from holdfast_common.protocol.errors import Code, HoldfastError, Throttled, error_from_code
 from holdfast_common.protocol.frames import LockView, decoder, encode
 from holdfast_common.protocol.limits import GROUP_POOLS_MAX
-from holdfast_common.protocol.redact import redacted_repr, without_secrets
+from holdfast_common.protocol.redact import redacted_repr, safe_message
 from holdfast_common.protocol.tenants import DEFAULT_POOL, DEFAULT_POOL_NAME, Tenant
 
 Struct = msgspec.Struct
@@ -442,7 +442,7 @@ def hello_with_process(hello: bytes, process: bytes) -> bytes:
 def refusal_of(error: HoldfastError) -> Refusal:
     """Convert an exception to the body of a REFUSED message, with secrets redacted."""
     code = error.code if error.code is not None else Code.REJECTED
-    message = without_secrets(str(error))
+    message = safe_message(str(error))
     if isinstance(error, Throttled):
         return Refusal(int(code), message, error.retry_after_ms, quota=error.quota, limit=error.limit)
     return Refusal(int(code), message, getattr(error, "retry_after_ms", 0))

@@ -9,6 +9,8 @@ import msgspec
 
 REDACTED: Final = "<hidden>"
 QUOTED_CHARS_MAX: Final = 200
+SEARCHED_CHARS_MAX: Final = 16_384
+"""The most of a client's text that a router searches for secrets. A megabyte would block it for a quarter second."""
 
 _KEY: Final = re.compile(r"((?i:hf_[a-z0-9]{8,16}_))(?:[\w-]{43,}|(?=[\w-]{0,42}[A-Z])[\w-]{16,})", re.ASCII)
 """An API key, also one that lost some characters when it was copied. The group is its public part."""
@@ -34,6 +36,11 @@ def without_secrets(text: str) -> str:
     for pattern in (_KEY, _JOIN_TOKEN, _PARAMETER, _PRIVATE_KEY, _PASSWORD):
         text = pattern.sub(rf"\1{REDACTED}", text)
     return text
+
+
+def safe_message(message: str) -> str:
+    """Shorten a message that may repeat a client's input, and hide its secrets."""
+    return without_secrets(message[:SEARCHED_CHARS_MAX])
 
 
 def quoted(value: object) -> str:

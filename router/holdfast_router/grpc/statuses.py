@@ -13,7 +13,7 @@ from google.rpc.status_pb2 import Status
 
 from holdfast.errors import HoldfastError, QuotaExceeded
 from holdfast_common.protocol.errors import Throttled
-from holdfast_common.protocol.redact import without_secrets
+from holdfast_common.protocol.redact import safe_message
 
 from ..operations import problem_of
 from ..operations.error_statuses import extra_error_fields
@@ -83,7 +83,7 @@ def trailers_of(error: HoldfastError, *, definite: bool = True) -> Metadata:
 
 
 def message_of(error: HoldfastError) -> str:
-    return without_secrets(str(error))[:MESSAGE_CHARS_MAX]
+    return safe_message(str(error))[:MESSAGE_CHARS_MAX]
 
 
 def _quota_of(error: HoldfastError) -> tuple[str, int] | None:

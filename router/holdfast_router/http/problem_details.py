@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from holdfast.errors import HoldfastError, LockLost, QuotaExceeded, SessionLost
 from holdfast_common.protocol.errors import Throttled
-from holdfast_common.protocol.redact import without_secrets
+from holdfast_common.protocol.redact import safe_message
 
 from ..operations.error_statuses import TYPE_PREFIX, extra_error_fields, problem_of
 
@@ -63,7 +63,7 @@ def details_of(error: HoldfastError) -> ProblemDetails:
         code=problem.slug,
         title=problem.title,
         status=problem.http,
-        detail=without_secrets(str(error)),
+        detail=safe_message(str(error)),
         definite=error.definite,
         retry_after_ms=retry_after_ms or (RETRY_MS if problem.http == 503 else UNSET),
         quota=quota,
@@ -79,5 +79,5 @@ RETRY_MS = 1000
 
 def plain_problem(status: int, slug: str, title: str, detail: str) -> ProblemDetails:
     """Build the problem details for an HTTP-specific error, such as an unknown path, method or media type."""
-    detail = without_secrets(detail)
+    detail = safe_message(detail)
     return ProblemDetails(type=TYPE_PREFIX + slug, code=slug, title=title, status=status, detail=detail, definite=True)

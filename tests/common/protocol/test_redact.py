@@ -7,7 +7,11 @@ import logging
 
 import pytest
 
-from holdfast_common.protocol.redact import quoted, without_secrets
+from holdfast_common.protocol.admin.requests import BreakLock
+from holdfast_common.protocol.admin.validation import normalize_request
+from holdfast_common.protocol.errors import InvalidArgument
+from holdfast_common.protocol.messages import refusal_of
+from holdfast_common.protocol.redact import SEARCHED_CHARS_MAX, quoted, without_secrets
 from holdfast_common.servers.logs import JsonLines
 
 SECRET = "Sec-ret_9" * 4 + "abcdefg"
@@ -53,6 +57,17 @@ def test_text_without_secret_is_unchanged(text: str) -> None:
 
 def test_huge_value_is_quoted_briefly() -> None:
     assert max(len(quoted(10**5000)), len(quoted("x" * 100_000))) < 300
+
+
+def test_error_that_repeats_a_huge_value_is_shortened() -> None:
+    message = refusal_of(InvalidArgument(f"{KEY} {'x' * (1 << 20)}")).message
+    assert "Sec-ret" not in message
+    assert len(message) <= SEARCHED_CHARS_MAX
+
+
+def test_huge_field_of_an_administrative_request_is_rejected() -> None:
+    with pytest.raises(InvalidArgument, match="reason must be at most"):
+        normalize_request(BreakLock(name="a", reason="redis://" * 125_000))
 
 
 def test_megabyte_of_blanks_is_quoted() -> None:

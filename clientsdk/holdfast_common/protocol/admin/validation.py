@@ -17,7 +17,7 @@ from holdfast_common.protocol._tenant_rules import ID_PATTERN
 from holdfast_common.protocol.changes import CreatePool, RevokeJoinToken
 from holdfast_common.protocol.errors import InvalidArgument, NotFound
 from holdfast_common.protocol.limits import POOL_NAME_CHARS_MAX, REASON_BYTES_MAX, TOKEN_MAX
-from holdfast_common.protocol.redact import contains_api_key, quoted, without_secrets
+from holdfast_common.protocol.redact import SEARCHED_CHARS_MAX, contains_api_key, quoted, without_secrets
 from holdfast_common.protocol.security.api_keys import parse_key_id
 from holdfast_common.protocol.security.join_tokens import parse_join_token_id
 from holdfast_common.protocol.text.values import clean_input
@@ -101,6 +101,8 @@ def _check_encodable(name: str, value: Any) -> None:
     elif isinstance(value, int) and not 0 <= value <= TOKEN_MAX:
         raise InvalidArgument(f"{name} must be {'at least 0' if value < 0 else 'below 2^53'}, got {quoted(value)}")
     elif isinstance(value, str):
+        if len(value) > SEARCHED_CHARS_MAX and name != "cursor":  # A cursor can have a part for each group.
+            raise InvalidArgument(f"{name} must be at most {SEARCHED_CHARS_MAX} characters, got {len(value)}")
         try:
             value.encode()
         except UnicodeEncodeError:

@@ -17,7 +17,7 @@ SECRET_CHARS: Final = 43
 SALT_BYTES: Final = 16
 DIGEST_BYTES: Final = 32
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
-_PADDING: Final = r"[\s\"'`\u2018-\u201f\u200b\ufeff]*"
+_PADDING: Final = r"[\s\"'`\u2018-\u201f\u200b\ufeff]*+"
 """The characters that editors, shells and documents leave around a key: whitespace, quotes and a byte-order mark."""
 _LEADING: Final = rf"{_PADDING}(?:(?i:bearer)\b{_PADDING})?"
 _KEY_INPUT: Final = re.compile(rf"{_LEADING}(hf_[A-Za-z0-9_-]+|){_PADDING}")
