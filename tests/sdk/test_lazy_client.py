@@ -108,11 +108,14 @@ async def callback(lock):
     lock.on_lost(lambda reason: called.set())
     await called.wait()
 
+skipped_s, real_time = 0.0, time.clock_gettime
+time.clock_gettime = lambda clock: real_time(clock) + skipped_s
+
 client = holdfast.connect(lazy=True)
-a, b, session = client.lock("a", ttl=0.2), client.lock("b", ttl=0.2), client.session(ttl=0.2)
+a, b, session = client.lock("a", ttl=10), client.lock("b", ttl=10), client.session(ttl=10)
 for lock, wait in (a, signal(a)), (b, callback(b)), (session.lock("c"), signal(session)):
     asyncio.run(lock.acquire())
-    time.sleep(lock.remaining())
+    skipped_s += lock.remaining()
     asyncio.run(asyncio.wait_for(wait, 20))
 print("reported")
 """
