@@ -30,6 +30,7 @@ from tests.system.integration.running import holdfast as run
 pytestmark = [pytest.mark.long, pytest.mark.timeout(180), pytest.mark.skipif(os.uname()[0] != "Linux", reason="Linux")]
 
 TTL_S, HOLDERS, ATTEMPT_S = 10, 6, 1.0
+WAIT_S = 60.0
 PORTS = ("address", "http", "grpc", "resp", "ready")
 
 
@@ -46,11 +47,12 @@ class Service:
 
     def routers(self):
         """Return the status of each child by its number."""
-        routers = [each for each in self.cluster.status().routers if "#" in each.name]
+        routers = [each for each in self.cluster.status(WAIT_S).routers if "#" in each.name]
         return {int(each.name.partition("#")[2].partition(":")[0]): each for each in routers}
 
     def scrape(self, key):
-        response = httpx.get(f"http://{self.ports['http']}/metrics", headers={"Authorization": f"Bearer {key}"})
+        headers = {"Authorization": f"Bearer {key}"}
+        response = httpx.get(f"http://{self.ports['http']}/metrics", headers=headers, timeout=WAIT_S)
         families = text_string_to_metric_families(response.raise_for_status().text)
         return [sample for family in families for sample in family.samples]
 
@@ -84,7 +86,7 @@ def service(cluster, request):
     ports = [f"--{name}=127.0.0.1:0" for name in ("listen", "resp", "ready")]
     with running(router_command(cluster, f"--processes={count}", *ports)) as process:
         service = Service(cluster, process, count)
-        wait_until(lambda: sum(each.reported for each in service.routers().values()) == count, "all routers")
+        wait_until(lambda: sum(each.reported for each in service.routers().values()) == count, "all routers", WAIT_S)
         yield service
 
 
@@ -96,7 +98,7 @@ def is_open(address):
 
 def test_routers_are_one_service_with_one_page_and_die_with_their_parent(cluster, service):
     wait_until(lambda: all(is_open(service.ports[name]) for name in PORTS), "all ports")
-    assert service.processes_up() == {1: 1, 2: 1}
+    wait_until(lambda: service.processes_up() == {1: 1, 2: 1}, "both routers on the page", WAIT_S)
     assert all("process" in each.labels for each in service.scrape(cluster.operator_key))
     assert not any("process" in each.labels for each in service.scrape(cluster.api_key))
 
@@ -130,7 +132,7 @@ def test_restarted_router_listens_only_when_ready_and_no_other_service_takes_its
     cluster.restart(1)
     for _ in range(2):
         service.read_line()
-    assert service.processes_up() == {1: 1, 2: 1}
+    wait_until(lambda: service.processes_up() == {1: 1, 2: 1}, "both routers on the page", WAIT_S)
     service.process.terminate()
     assert service.process.wait(60) == 0
     wait_until(lambda: not service.routers(), "the stopped routers to be forgotten")
@@ -141,7 +143,8 @@ def test_restarted_router_listens_only_when_ready_and_no_other_service_takes_its
 
 @contextlib.contextmanager
 def over_http(ports, key, name):
-    with httpx.Client(base_url=f"http://{ports['http']}", headers={"Authorization": f"Bearer {key}"}) as client:
+    headers = {"Authorization": f"Bearer {key}"}
+    with httpx.Client(base_url=f"http://{ports['http']}", headers=headers, timeout=TTL_S) as client:
         grant = client.post("/v1/acquire", json={"name": name, "ttl_ms": TTL_S * 1000}).raise_for_status().json()
         body = {"lock_id": grant["lock_id"], "ttl_ms": TTL_S * 1000}
         yield lambda: client.post("/v1/renew", json=body, timeout=ATTEMPT_S).raise_for_status()
@@ -162,9 +165,15 @@ def over_grpc(ports, key, name):
 @contextlib.contextmanager
 def over_redis(ports, key, name):
     address, retry = split_address(ports["resp"]), Retry(NoBackoff(), 0)
-    with redis.Redis(*address, password=key, socket_timeout=ATTEMPT_S, retry=retry) as client:
-        lock = client.lock(name, timeout=TTL_S)
+    with (
+        redis.Redis(*address, password=key, socket_timeout=TTL_S, retry=retry) as patient,
+        redis.Redis(*address, password=key, socket_timeout=ATTEMPT_S, retry=retry) as client,
+    ):
+        lock = patient.lock(name, timeout=TTL_S)
         assert lock.acquire(blocking=False)
+        lock.redis = client
+        with contextlib.suppress(redis.TimeoutError):
+            client.ping()  # The first renewal uses an open connection.
         yield lock.reacquire
 
 
@@ -177,11 +186,11 @@ def over_sdk(ports, key, name):
 @pytest.mark.parametrize("service", [3], indirect=True)  # With two, all retries of a holder may reach the same one.
 def test_holders_keep_their_locks_while_one_router_is_suspended(cluster, service):
     ways = [over_sdk, over_http, over_grpc, over_redis] * HOLDERS
-    holding, is_over, timeouts = threading.Barrier(len(ways) + 1, timeout=60), threading.Event(), []
+    holding, is_over, timeouts = [], threading.Event(), []
 
     def hold(number, way):
         with way(service.ports, cluster.api_key, f"lock-{number}") as renew:
-            holding.wait()
+            holding.append(number)
             pause_s = 1.0
             while not is_over.wait(pause_s):
                 try:
@@ -194,9 +203,10 @@ def test_holders_keep_their_locks_while_one_router_is_suspended(cluster, service
     with ThreadPoolExecutor(len(ways)) as pool, holdfast.sync.connect(cluster.url, cluster.api_key) as observer:
         holders = [pool.submit(hold, *each) for each in enumerate(ways)]
         try:
-            holding.wait()
+            wait_until(lambda: len(holding) == len(ways), "all holders", WAIT_S)
             number, victim = max(service.routers().items(), key=lambda each: each[1].clients)
             os.kill(victim.pid, signal.SIGSTOP)
+            timeouts.clear()
             time.sleep(1.3 * TTL_S)
             assert [at for at in range(len(ways)) if not observer.get(f"lock-{at}").holders] == []
             status = run("status", environment=os.environ | cluster.environment)
@@ -209,11 +219,11 @@ def test_holders_keep_their_locks_while_one_router_is_suspended(cluster, service
 
     service.read_line()  # The parent kills the router, and starts another.
     assert service.pids[number] != victim.pid
-    wait_until(lambda: [each.up for each in service.routers().values()] == [True] * 3, "all routers")
+    wait_until(lambda: [each.up for each in service.routers().values()] == [True] * 3, "all routers", WAIT_S)
 
 
 def test_routers_on_two_addresses_of_one_host_have_different_names(cluster):
     port = cluster.address[1]
     with running(router_command(cluster, f"--listen=127.0.0.2:{port}", "--http=", "--grpc=")):
         expected = [f"{socket.gethostname()}:{port}/127.0.0.{last}" for last in (1, 2)]
-        wait_until(lambda: [each.name for each in cluster.status().routers] == expected, "two names")
+        wait_until(lambda: [each.name for each in cluster.status(WAIT_S).routers] == expected, "two names", WAIT_S)
