@@ -147,6 +147,16 @@ class Machines:
     def wait_for_reason(self, host: str, reason: str) -> None:
         wait_until(lambda: reason in self.get(host, "/readyz"), reason, WAIT_S, interval_s=0.2)
 
+    def wait_for_page(self, host: str, *up: str) -> str:
+        """Return the metrics page once it has these values of ``holdfast_process_up``, from process 1 on."""
+        expected = [(str(process), value) for process, value in enumerate(up, start=1)]
+
+        def shown() -> str:
+            page = self.get(host, "/metrics")
+            return page if re.findall(r'holdfast_process_up\{process="(.)"\} (.)', page) == expected else ""
+
+        return str(wait_until(shown, f"holdfast_process_up to be {up}", WAIT_S, interval_s=0.2))
+
     def run(self, *arguments: str) -> str:
         done = holdfast(*arguments, environment=self.environment)
         assert done.returncode == 0, done.stderr
@@ -230,8 +240,7 @@ def test_faults_of_one_child_leave_its_siblings_voting(machines: Machines) -> No
         hung = machines.children(host)[2]["pid"]
         os.kill(hung, signal.SIGSTOP)
         machines.wait_for_reason(host, "process 2: it does not respond")
-        page = machines.get(host, "/metrics")
-        assert re.findall(r'holdfast_process_up\{process="(.)"\} (.)', page) == [("1", "1"), ("2", "0")]
+        page = machines.wait_for_page(host, "1", "0")
         assert re.findall(r"(?m)^process_open_fds\S+", page) == ['process_open_fds{process="1"}']
         os.kill(hung, signal.SIGKILL)
         machines.wait_until_ready(host)
@@ -322,7 +331,7 @@ def test_services_with_tls_and_a_join_token_renew_their_certificates(machines: M
     (host,) = machines.hosts
     machines.use_tls()
     machines.found(2, 2, "--processes=2")
-    assert re.findall(r"(?m)^holdfast_process_up\S+ (.)", machines.get(host, "/metrics")) == ["1", "1"]
+    machines.wait_for_page(host, "1", "1")
     wait_until(lambda: len(machines.children("router")) == 2, "both routers", WAIT_S)
     killed = machines.children("router")[2]["pid"]
     os.kill(killed, signal.SIGKILL)
