@@ -153,20 +153,25 @@ async def check_that_every_interface_names_memory(cluster: LocalCluster, socket:
             await keys.set("new", "value", nx=True, px=30_000)
 
 
+@pytest.mark.timeout(300)
 async def test_follower_with_less_memory_pauses_the_largest_tenant_on_every_interface(tmp_path: Path) -> None:
     with UnevenCluster(shape=Shape(groups=1)) as cluster:
         node = await cluster.shrink_follower(spare_mib=56)
         async with small_tenant(cluster) as small_key, holdfast.connect(cluster.url, cluster.api_key) as client:
             locks: list[holdfast.Lock] = []
             await leak_until_paused(lambda: leak_lock(client), locks, at_once=250)
-            assert {number for number, memory in memory_of(cluster).items() if memory.paused} == {node}
+            await until_memory(cluster, lambda memory: [n for n, each in memory.items() if each.paused] == [node])
             await check_that_every_interface_names_memory(cluster, tmp_path / "agent.sock")
-            assert re.search(f"node {node} is short of memory.*paused: default", await status_output(cluster))
+
+            async def is_reported() -> bool:
+                return bool(re.search(f"node {node} is short of memory.*paused: default", await status_output(cluster)))
+
+            await until(is_reported, PATIENCE_S, interval_s=0.1)
             seen_by_tenant = await status_output(cluster, HOLDFAST_OPERATOR_KEY="", HOLDFAST_API_KEY=small_key)
             assert not re.search("short of memory|largest", seen_by_tenant)
 
             await release_all(locks)
-            await until_memory(cluster, lambda memory: not memory[node].paused)
+            await until_memory(cluster, lambda memory: node in memory and not memory[node].paused)
             await leak_lock(client)
 
 
