@@ -74,7 +74,12 @@ def replace_machine(cluster: LocalCluster, node: int) -> None:
 
 
 def history_warnings(cluster: LocalCluster) -> list[str]:
-    return [text for text in run(cluster, "status")["warnings"] if "history" in text]
+    def healthy_status() -> Any:
+        done = running.holdfast("status", "--json", environment=os.environ | cluster.environment)
+        return done.returncode == 0 and json.loads(done.stdout)
+
+    status = wait_until(healthy_status, "a status without problems", 60, interval_s=0.25)
+    return [text for text in status["warnings"] if "history" in text]
 
 
 def test_new_disk_has_the_whole_history_once_the_cluster_has_settled(tmp_path: Path) -> None:
