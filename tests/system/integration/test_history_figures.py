@@ -18,7 +18,7 @@ from tests.support.polling import wait_until
 
 from . import running
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 PHASES, CYCLES, POLLS, TIMEOUTS, TIMEOUT_MS = 3, 5, 1100, 2, 50
 POLLED = [f"cron/{number}" for number in range(7)]
