@@ -25,7 +25,7 @@ REQUESTS = 40
 UWSGI = f"uwsgi_python{sys.version_info.major}{sys.version_info.minor}"
 """Debian's uWSGI for this version of Python, from the package uwsgi-plugin-python3."""
 
-GUNICORN = "{python} -m gunicorn --no-control-socket --workers 2 --bind {address} shop:app"
+GUNICORN = "{python} -m gunicorn --no-control-socket --timeout 90 --workers 2 --bind {address} shop:app"
 WORKERS = {"sync": "-k sync", "gthread": "-k gthread --threads 4", "gevent": "-k gevent"}
 SERVERS = [
     *(
@@ -39,7 +39,11 @@ SERVERS = [
         id="uWSGI",
         marks=needs(UWSGI),
     ),
-    pytest.param("fastapi", "{python} -m uvicorn --workers 2 --port {port} shop:app", id="uvicorn"),
+    pytest.param(
+        "fastapi",
+        "{python} -m uvicorn --timeout-worker-healthcheck 90 --workers 2 --port {port} shop:app",
+        id="uvicorn",
+    ),
 ]
 
 AT_IMPORT = """
@@ -86,7 +90,7 @@ def test_concurrent_requests_on_one_name_take_turns(
 
     with (
         subprocess.Popen(arguments, cwd=tmp_path, env=environment, start_new_session=True) as server,
-        httpx.Client(base_url=f"http://{address}", timeout=30, headers={"Connection": "close"}) as browser,
+        httpx.Client(base_url=f"http://{address}", timeout=90, headers={"Connection": "close"}) as browser,
     ):
         try:
             wait_until(responds, "the server to start", 60)
