@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 
+import psutil
 import pytest
 
 from holdfast_shard.recorder.channel import FILE
@@ -66,7 +67,8 @@ def test_alerts_fire_for_recorder_that_hangs_and_for_one_that_gets_no_copy(clust
                 file.unlink()
         cluster.fires("HoldfastRecorderStopped", instance=cluster.metrics[hung])
         cluster.fires("HoldfastHistoryIncomplete", instance=cluster.metrics[erased])
-        recorder.resume()
+        with contextlib.suppress(psutil.NoSuchProcess):  # Its node replaces it after 30 s.
+            recorder.resume()
         cluster.restart_router()
 
 
