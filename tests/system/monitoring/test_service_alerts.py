@@ -9,6 +9,7 @@ import time
 import pytest
 
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
 from .watched import PATIENCE_S, WatchedCluster, eventually
 
@@ -45,7 +46,11 @@ def test_router_service_is_one_target_and_alert_names_its_hung_process(cluster: 
         cluster.restart_router()
     eventually(lambda: len(cluster.query("holdfast_process_up == 1")) != 2)
     assert len(cluster.query('up{job="holdfast-router"}')) == 1
-    (pid,) = (each.pid for each in cluster.status(PATIENCE_S).routers if "#2" in each.name)
+    (pid,) = wait_until(
+        lambda: [each.pid for each in cluster.status(PATIENCE_S).routers if "#2" in each.name and each.reported],
+        "the status of process 2",
+        PATIENCE_S,
+    )
     with cluster.expecting("HoldfastProcessDown"):
         os.kill(pid, signal.SIGSTOP)
         cluster.fires("HoldfastProcessDown", process=2)
