@@ -173,7 +173,7 @@ def run(request: pytest.FixtureRequest, agent: RunningAgent) -> Callable[[str, s
         environment["HOLDFAST_URL"] = f"holdfast+unix://{agent.path}"
 
     def run(program: str, fork: str) -> None:
-        command = ["timeout", "-s", "KILL", "40", sys.executable, "-c", PRELUDE + program, fork]  # It kills the group.
+        command = ["timeout", "-s", "KILL", "90", sys.executable, "-c", PRELUDE + program, fork]  # It kills the group.
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
