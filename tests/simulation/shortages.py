@@ -31,7 +31,9 @@ def with_shortages(plan: Plan) -> Plan:
         until = min(at + chance.uniform(0.5, 3.0), plan.faults_end)
         free_bytes = chance.choice([0, 0, 0, RESIDENT_BYTES // 2, RESIDENT_BYTES - 1])
         shortages.append(Shortage(round(at, 3), round(until, 3), chance.randint(1, plan.nodes), free_bytes))
-    return replace(plan, shortages=tuple(shortages))
+    # A node sends its list once on each connection. TCP cannot lose that write and stay open, so noise only repeats it.
+    faults = tuple(replace(fault, amount=0.0) if fault.what == "noise" else fault for fault in plan.faults)
+    return replace(plan, faults=faults, shortages=tuple(shortages))
 
 
 class Shortages:
