@@ -190,7 +190,8 @@ async def test_reading_a_lock_held_by_another_tenant_takes_as_long_as_reading_a_
             began = time.perf_counter()
             await two.theirs.get(name)
             times[name].append(time.perf_counter() - began)
-    ratio = statistics.median(times["taken"]) / statistics.median(times[ABSENT])
+    # Extra work would delay the fastest reads too. On a busy machine, the median is decided by the scheduler.
+    ratio = statistics.quantiles(times["taken"], n=10)[0] / statistics.quantiles(times[ABSENT], n=10)[0]
     assert 0.75 < ratio < 1.33
 
 
