@@ -105,7 +105,7 @@ test-sdk: .venv/installed  ## Run only the SDK's fast tests
 	$(PYTEST) -m 'not long' tests/sdk
 
 slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
-	$(PYTEST) -n 4 --dist worksteal -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/kubernetes system/monitoring system/installation sdk/fencing sdk/kit)
+	$(PYTEST) -n 4 --dist worksteal --timeout=300 -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/kubernetes system/monitoring system/installation sdk/fencing sdk/kit)
 
 .venv/redlock/node_modules:
 	npm install --silent --no-save --prefix .venv/redlock ioredis@6.2.0 redlock@5.0.0-beta.2 redlock4@npm:redlock@4.2.0

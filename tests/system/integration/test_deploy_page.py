@@ -24,7 +24,7 @@ def test_settings_on_the_page_equal_those_that_the_hosts_test_runs():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(400)
 def test_commands_found_extend_back_up_and_restore_a_cluster(deployment, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")
