@@ -190,6 +190,13 @@ async def test_copy_is_awaited_after_a_long_time_without_a_controller(new_cluste
     assert details(cluster.rounds(HISTORY_STALL_S + 1)) == ["the history is being copied to node 2 (0 %), node 3 (0 %)"]
 
 
+async def test_only_recorder_is_not_awaited_while_it_starts(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(1, (1,))
+    cluster.nodes[1].is_hung = True
+    assert details(cluster.rounds()) == []
+    assert cluster.status(1) == RecorderStatus("starting")
+
+
 async def test_stalled_and_hung_recorders_are_reported_and_not_awaited(new_cluster: NewCluster) -> None:
     cluster = new_cluster(3, (1, 2, 3))
     assert details(cluster.rounds()) == ["the history is being copied to node 2 (0 %), node 3 (0 %)"]

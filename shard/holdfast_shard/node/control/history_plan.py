@@ -53,7 +53,10 @@ class HistoryPlan:
 
     def waiting(self) -> list[Waiting]:
         """Return the progress of the copies to the wanted voters, as one obstacle or none."""
-        statuses = {node: each.status for node, each in self._copying.items() if each.status is not None}
+        sources = {node for node, each in self._all.items() if each.marks or _is_starting(each)}
+        statuses = {
+            node: each.status for node, each in self._copying.items() if each.status is not None and sources - {node}
+        }
         nodes = ", ".join(f"node {node} ({status.percent} %)" for node, status in statuses.items())
         return [Waiting(self._group, "catching_up", f"the history is being copied to {nodes}")] if nodes else []
 
