@@ -162,6 +162,8 @@ class Observer:
         # Two couriers date an event alike, so that it is listed once.
         at_ms = self._directory.cluster_clock.now_ms() // round_ms * round_ms
         cluster = msgspec.convert(await self._status(), ClusterStatus)
+        if not any(node.up for node in cluster.nodes):
+            return  # This router may be cut off, or have just resumed. The next observation shows the outage.
         if self._directory.record is not None and self._directory.is_confirmed:
             seen = self._observation(at_ms, cluster, self._directory.record)
             await self._events.record(seen, [*find_problems(cluster), *find_cpu_shortage(cluster)], round_ms)
