@@ -80,10 +80,12 @@ def test_loss_in_an_outage_of_the_routers_or_of_its_group_names_it(cause: str, s
         hold_through_an_outage(cluster)
         for server in [cluster.router] if cause == "service" else [cluster.nodes[1], cluster.nodes[2]]:
             server.kill()
-        time.sleep(TTL_MS / 1000 + 1)
+        time.sleep(TTL_MS / 1000 + 4)  # The observed part of the outage must exceed the TTL, on a busy machine too.
         if cause == "service":
             cluster.restart_router()
         else:
             cluster.restart(1)
         crash_a_holder(cluster, "after")
-        assert loss_of(cluster, "cut off")["outage"]["cause"] == cause
+        # The restarted node's recorder may respond before it has copied the events of the outage.
+        outage = wait_until(lambda: loss_of(cluster, "cut off")["outage"], "the outage", 20, interval_s=0.2)
+        assert outage["cause"] == cause
