@@ -17,6 +17,11 @@ from .episodes import Downtime
 
 UNNOTICED_MS: Final = 20_000
 """The time for which routers may have served again before the courier observes them."""
+MISDATED_MS: Final = 5000
+"""The time after the recorded end of a group's outage at which a grant from before the outage can appear.
+
+A hold's age omits the outage and any later election, and an observation is dated at the start of its round.
+"""
 _NOT_RENEWED: Final = re.compile(r"$|the lease |the service no longer knows |an agent held the lock")
 """The start of the detail of an expiry that the holder did not choose, as it does with ``max_duration``."""
 
@@ -70,4 +75,4 @@ def _has_caused(downtime: Downtime, loss: Incident, at_ms: int) -> bool:
     has_expired = downtime.begun_ms < at_ms <= end_ms + (end_ms - downtime.from_ms)
     # A token shows when its leader was elected, unless a wrong clock has once raised the tokens.
     elected_ms = 1000 * (EPOCH_S + (loss.token >> TOKENS_PER_SECOND_BITS))
-    return has_expired and granted_ms < end_ms and not downtime.begun_ms < elected_ms <= at_ms
+    return has_expired and granted_ms < end_ms + MISDATED_MS and not downtime.begun_ms < elected_ms <= at_ms

@@ -114,6 +114,17 @@ async def test_each_group_has_its_own_outage(world: World) -> None:
     assert [await outage_of(world, 85, group=group) for group in (1, 2)] == [None, ("group", 20, 80)]
 
 
+async def test_outage_of_a_group_explains_a_grant_from_just_before_it_but_none_from_after_it(world: World) -> None:
+    await world.round()
+    for _ in range(3):
+        await world.round(*leaderless(1))
+    await world.round()
+    # The group returned at 52 s, just before the observation that is dated 50 s. Its clock had stood still.
+    assert await outage_of(world, 62, held_s=10) == ("group", 20, 50)
+    assert await outage_of(world, 62, held_s=10, elected_s=51) is None
+    assert await outage_of(world, 66, held_s=10) is None
+
+
 async def test_faults_of_a_node_a_router_or_the_meta_group_explain_no_loss(world: World) -> None:
     await world.round(routers={"x": "r:1", "z": "r:2"})
     await world.round(DOWN, NO_META, Finding("router", "router r:1 does not respond"), routers={"z": "r:2"})

@@ -77,9 +77,6 @@ def test_loss_while_the_only_router_hangs_names_the_outage() -> None:
 @pytest.mark.parametrize(("cause", "shape"), [("service", Shape(1, 1, 1)), ("group", Shape(3, 1, 3))])
 def test_loss_in_an_outage_of_the_routers_or_of_its_group_names_it(cause: str, shape: Shape) -> None:
     with LocalCluster(shape=shape, **WITH_HISTORY) as cluster:
-        # The outage is observed only if the surviving node's recorder has started.
-        waited = running.holdfast("cluster", "wait", environment=os.environ | cluster.environment)
-        assert waited.returncode == 0, waited.stderr
         hold_through_an_outage(cluster)
         for server in [cluster.router] if cause == "service" else [cluster.nodes[1], cluster.nodes[2]]:
             server.kill()
@@ -89,6 +86,4 @@ def test_loss_in_an_outage_of_the_routers_or_of_its_group_names_it(cause: str, s
         else:
             cluster.restart(1)
         crash_a_holder(cluster, "after")
-        # The restarted node's recorder may respond before it has copied the events of the outage.
-        outage = wait_until(lambda: loss_of(cluster, "cut off")["outage"], "the outage", 20, interval_s=0.2)
-        assert outage["cause"] == cause
+        assert loss_of(cluster, "cut off")["outage"]["cause"] == cause
