@@ -77,16 +77,34 @@ async def test_fault_is_one_event_across_couriers(world: World) -> None:
     assert await world.summary() == [("down", 2, 4)]
 
 
-async def test_leader_that_is_short_of_cpu_is_one_event(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    leader = NodeStatus(1, up=True, groups=[GroupStatus(1, "leader", 1, 1, ready=True, commit=9, applied=9)])
+def only_node() -> NodeStatus:
+    return NodeStatus(1, up=True, groups=[GroupStatus(1, "leader", 1, 1, ready=True, commit=9, applied=9)])
 
+
+def observer_of(node: NodeStatus, world: World, monkeypatch: pytest.MonkeyPatch) -> Observer:
     async def status() -> Any:
-        return msgspec.to_builtins(ClusterStatus(RouterStatus("r:1"), [leader], whole=True))
+        return msgspec.to_builtins(ClusterStatus(RouterStatus("r:1"), [node], whole=True))
 
     directory: Any = SimpleNamespace(cluster_clock=world.store, record=object(), is_confirmed=True)
     no_peers: Any = None
     observer = Observer(world.courier, directory, no_peers, status, lambda: ROUND, lambda: START)
     monkeypatch.setattr(observer, "_observation", lambda at_ms, *_: replace(world.seen, at_ms=at_ms))
+    return observer
+
+
+async def test_router_that_reaches_no_node_blames_none(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = only_node()
+    observer = observer_of(node, world, monkeypatch)
+    for is_up in (True, False, True):
+        node.up = is_up
+        world.store.time_ms += ROUND
+        await observer.observe()
+    assert await world.summary() == []
+
+
+async def test_leader_that_is_short_of_cpu_is_one_event(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = only_node()
+    observer = observer_of(leader, world, monkeypatch)
     for cores in (None, 0.85, 0.95, 0.5):
         leader.cpu_cores = cores
         world.store.time_ms += ROUND
