@@ -34,17 +34,17 @@ ROBBED_HOLD_S: Final = 0.2
 
 
 @contextlib.contextmanager
-def _absent(scene: Scene, *, killed: bool = False) -> Iterator[Agent]:
+def _absent(scene: Scene, *, killed: bool = False, exited: bool = False) -> Iterator[Agent]:
     """Yield a random agent, and record in the history that it may have been unresponsive during the block."""
     agent, began = scene.agent(), now()
     try:
         yield agent
     finally:
-        scene.workers.write(Absent(agent.number, began, now(), killed))
+        scene.workers.write(Absent(agent.number, began, now(), killed, exited))
 
 
 async def _end_agent(scene: Scene, number: signal.Signals) -> None:
-    with _absent(scene, killed=number == signal.SIGKILL) as agent:
+    with _absent(scene, killed=number == signal.SIGKILL, exited=True) as agent:
         await asyncio.to_thread(agent.end, number)
         # Often the next one is there while leases last, so that locks are claimed.
         await scene.pause(0.0, scene.chance.choice((0.0, 3.0)))

@@ -139,13 +139,14 @@ class Killed(msgspec.Struct, frozen=True, tag="killed"):
 class Absent(msgspec.Struct, frozen=True, tag="absent"):
     """A period in which a fault may have made an agent unresponsive.
 
-    ``killed`` is true if the agent was killed with SIGKILL and replaced.
+    ``exited`` is true if the agent was replaced, and ``killed`` if that was after SIGKILL.
     """
 
     agent: int
     began: float
     ended: float
     killed: bool = False
+    exited: bool = False
 
 
 Event = Called | Returned | Believed | Silent | Added | Killed | Absent

@@ -12,7 +12,7 @@
 
 Agents have the documented exceptions. The locks of a killed process are free immediately. A name that is delegated to
 an agent may be unavailable while a fault makes the agent unresponsive, and so may a name that was held through a killed
-agent.
+agent. If an agent exits during an acquire, the SDK resends it, and the agent's own request may be granted as well.
 
 A router that must recall an agent or a negative cache before it creates a Redis key first holds the name itself. A read
 may show that hold, which has its own metadata, only if an acquire of a Redis client explains it.
@@ -89,7 +89,7 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
         if len(read.shown) > 1 or not _meets(read, closed):
             yield f"{read} showed a delegated hold that no absent agent can have had"
     calls = [call for call in calls if call.id not in vague]
-    yield from _no_effect_of_failures(calls)
+    yield from _no_effect_of_failures(calls, history.absences)
     fault = fault_in(_grants(beliefs, calls, forced), list(_reads(calls)), capacity)
     if fault:
         yield f"{name!r} is not linearizable: {fault}"
@@ -250,7 +250,7 @@ def _misses(read: Call, grant: Call) -> bool:
     )
 
 
-def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
+def _no_effect_of_failures(calls: list[Call], absences: list[Absent]) -> Iterator[str]:
     acquires = {call.id: call for call in calls if call.op == Op.ACQUIRE}
     for read in calls:
         for shown in read.shown:
@@ -262,8 +262,13 @@ def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
                 yield f"{read} showed {acquire} as {'a Redis key' if shown.is_key else 'an ordinary hold'}"
             elif acquire.outcome == Outcome.FAILED and acquire.ended < read.began:
                 yield f"{acquire} ({acquire.error}) failed for certain, but {read} showed it under token {shown.token}"
-            elif acquire.granted and acquire.token < shown.token:
+            elif acquire.granted and acquire.token < shown.token and not _has_lost_its_agent(acquire, absences):
                 yield f"{acquire} was granted again, under token {shown.token}, as {read} showed"
+
+
+def _has_lost_its_agent(acquire: Call, absences: list[Absent]) -> bool:
+    exits = [(each.began, each.ended) for each in absences if each.exited and each.agent == acquire.agent]
+    return _meets(acquire, exits)
 
 
 def _is_recall_for(acquire: Call, shown: Shown, read: Call) -> bool:

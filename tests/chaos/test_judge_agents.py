@@ -57,6 +57,16 @@ def test_released_lock_may_stay_held_only_after_agent_is_killed(killed: bool, at
     assert accepted([held, release(held, 3.0, 3.1), get(at, at + 0.1, held)], Absent(1, 2.0, 2.5, killed)) == good
 
 
+@pytest.mark.parametrize(
+    ("absent", "good"),
+    [(Absent(1, 2.5, 4.0, exited=True), True), (Absent(1, 2.5, 4.0), False), (Absent(2, 2.5, 4.0, exited=True), False),
+     (Absent(1, 0.5, 1.5, exited=True), False), (Absent(1, 3.5, 4.0, exited=True), False)],
+)  # fmt: skip
+def test_acquire_may_be_granted_again_only_if_its_agent_exited_during_it(absent: Absent, good: bool) -> None:
+    resent = replace(grant("1-1", 1, 2.0, 3.0), agent=1)
+    assert accepted([resent, release(resent, 3.1, 3.2), get(5.0, 5.1, replace(resent, token=2))], absent) == good
+
+
 def test_two_holders_are_a_violation_even_while_the_agent_is_down() -> None:
     held = replace(grant("1-1", 1, 0.0, 1.0, seen=1.1, until=4.0), agent=1)
     assert not accepted([held, grant("2-1", 2, 0.5, 2.0, seen=2.5)], Absent(1, 1.2, 3.0, killed=True))
