@@ -204,7 +204,7 @@ def _total_downtimes(before: Observation, seen: Observation, round_ms: int, sile
     has_node_lasted = not before.pids.items().isdisjoint(seen.pids.items())
     if seen.courier not in before.routers and has_node_lasted and not before.routers.keys().isdisjoint(seen.routers):
         return ()  # Only the courier is new.
-    end_ms = min(seen.at_ms, serving_ms + silence_ms)
+    end_ms = min(max(seen.at_ms, serving_ms), serving_ms + silence_ms)
     stopped = [group for group, node in before.leaders.items() if seen.pids.get(node) != before.pids.get(node, 0)]
     # The courier observes a little after the end of a round.
     begun_ms = min(before.at_ms + round_ms * 5 // 4, (before.at_ms + end_ms) // 2)

@@ -156,6 +156,8 @@ class Observer:
         self._status = status
         self._round_ms = round_ms
         self._serving_ms = serving_ms
+        self._cut_off_ms = 0
+        """The last time at which no node responded. The connections may outlast such a silence."""
 
     async def observe(self) -> None:
         round_ms = self._round_ms()
@@ -163,7 +165,9 @@ class Observer:
         at_ms = self._directory.cluster_clock.now_ms() // round_ms * round_ms
         cluster = msgspec.convert(await self._status(), ClusterStatus)
         if not any(node.up for node in cluster.nodes):
-            return  # This router may be cut off, or have just resumed. The next observation shows the outage.
+            # This router may be cut off, or have just resumed. The next observation shows the outage.
+            self._cut_off_ms = self._directory.cluster_clock.now_ms()
+            return
         if self._directory.record is not None and self._directory.is_confirmed:
             seen = self._observation(at_ms, cluster, self._directory.record)
             await self._events.record(seen, [*find_problems(cluster), *find_cpu_shortage(cluster)], round_ms)
@@ -180,7 +184,7 @@ class Observer:
             pids={each.node: each.pid for each in cluster.nodes if each.up},
             routers={each.identity: self._peers.name_of(each) for each in routers if each.state is RouterState.UP},
             courier=self._peers.own_record.identity,
-            serving_ms=self._serving_ms(),
+            serving_ms=max(self._serving_ms(), self._cut_off_ms),
         )
 
 

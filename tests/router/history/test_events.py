@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_common.protocol.admin.events import ClusterEvent, ListEvents
+from holdfast_common.protocol.relay import RouterState
 from holdfast_common.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
 from holdfast_common.servers.health import Finding
 from holdfast_router.history.episodes import QUIET_MS, SEPARATE_MAX, Observation
@@ -81,30 +82,31 @@ def only_node() -> NodeStatus:
     return NodeStatus(1, up=True, groups=[GroupStatus(1, "leader", 1, 1, ready=True, commit=9, applied=9)])
 
 
-def observer_of(node: NodeStatus, world: World, monkeypatch: pytest.MonkeyPatch) -> Observer:
+def observer_of(node: NodeStatus, world: World) -> Observer:
     async def status() -> Any:
         return msgspec.to_builtins(ClusterStatus(RouterStatus("r:1"), [node], whole=True))
 
-    directory: Any = SimpleNamespace(cluster_clock=world.store, record=object(), is_confirmed=True)
-    no_peers: Any = None
-    observer = Observer(world.courier, directory, no_peers, status, lambda: ROUND, lambda: START)
-    monkeypatch.setattr(observer, "_observation", lambda at_ms, *_: replace(world.seen, at_ms=at_ms))
-    return observer
+    record, router = SimpleNamespace(groups=[], nodes=[]), SimpleNamespace(identity="x", state=RouterState.UP)
+    directory: Any = SimpleNamespace(cluster_clock=world.store, record=record, is_confirmed=True, restored_ms=0)
+    peers: Any = SimpleNamespace(own_record=router, others=tuple, name_of=lambda _: "r:1")
+    return Observer(world.courier, directory, peers, status, lambda: ROUND, lambda: START)
 
 
-async def test_router_that_reaches_no_node_blames_none(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_router_that_reaches_no_node_records_an_outage_of_the_service(world: World) -> None:
     node = only_node()
-    observer = observer_of(node, world, monkeypatch)
-    for is_up in (True, False, True):
+    observer = observer_of(node, world)
+    for is_up in (True, False, False, False, True):
         node.up = is_up
         world.store.time_ms += ROUND
         await observer.observe()
-    assert await world.summary() == []
+    assert await world.summary() == [("unobserved", 1, 5)]
+    downtimes, _ = await world.courier.find_downtimes(1, START, world.store.time_ms)
+    assert [(each.is_total, each.to_ms) for each in downtimes] == [(True, world.store.time_ms)]
 
 
-async def test_leader_that_is_short_of_cpu_is_one_event(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_that_is_short_of_cpu_is_one_event(world: World) -> None:
     leader = only_node()
-    observer = observer_of(leader, world, monkeypatch)
+    observer = observer_of(leader, world)
     for cores in (None, 0.85, 0.95, 0.5):
         leader.cpu_cores = cores
         world.store.time_ms += ROUND

@@ -73,6 +73,7 @@ async def test_outage_of_the_routers_explains_only_the_losses_within_it(world: W
         pytest.param(-60, {"pids": NEW_PIDS}, None, id="history off and on"),
         pytest.param(100, {"courier": "y", "routers": {"x": "r:1", "y": "r:2"}}, None, id="new courier"),
         pytest.param(245, {}, 250, id="hung routers"),
+        pytest.param(251, {}, 251, id="return just before the observation"),
         pytest.param(245, {"courier": "y", "routers": {"x": "r:1", "y": "r:2"}, "pids": NEW_PIDS}, 250, id="no nodes"),
         pytest.param(60, {"courier": "y", "routers": NEW_ROUTER}, 88, id="recorder that returns late"),
     ],
@@ -85,7 +86,7 @@ async def test_unobserved_time_is_an_outage_only_while_no_router_served(
     world.store.time_ms += 23 * ROUND
     await world.round(serving_ms=zero_ms + 1000 * serving_s, **changes)
     assert await outage_of(world, 50) == (end_s and ("service", 10, end_s))
-    assert (await outage_of(world, 200) is not None) == (end_s == 250)
+    assert (await outage_of(world, 200) is not None) == (end_s in (250, 251))
 
 
 async def test_short_outage_of_all_nodes_explains_a_loss(world: World) -> None:
