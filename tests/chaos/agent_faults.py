@@ -34,21 +34,25 @@ ROBBED_HOLD_S: Final = 0.2
 
 
 @contextlib.contextmanager
-def _absent(scene: Scene, *, killed: bool = False, exited: bool = False) -> Iterator[Agent]:
+def _absent(scene: Scene) -> Iterator[Agent]:
     """Yield a random agent, and record in the history that it may have been unresponsive during the block."""
     agent, began = scene.agent(), now()
     try:
         yield agent
     finally:
-        scene.workers.write(Absent(agent.number, began, now(), killed, exited))
+        scene.workers.write(Absent(agent.number, began, now()))
 
 
 async def _end_agent(scene: Scene, number: signal.Signals) -> None:
-    with _absent(scene, killed=number == signal.SIGKILL, exited=True) as agent:
+    agent, began, exited_at = scene.agent(), now(), 0.0
+    try:
         await asyncio.to_thread(agent.end, number)
+        exited_at = now()
         # Often the next one is there while leases last, so that locks are claimed.
         await scene.pause(0.0, scene.chance.choice((0.0, 3.0)))
         await asyncio.to_thread(agent.start)
+    finally:
+        scene.workers.write(Absent(agent.number, began, now(), number == signal.SIGKILL, exited_at))
 
 
 async def kill_agent(scene: Scene) -> None:

@@ -139,14 +139,14 @@ class Killed(msgspec.Struct, frozen=True, tag="killed"):
 class Absent(msgspec.Struct, frozen=True, tag="absent"):
     """A period in which a fault may have made an agent unresponsive.
 
-    ``exited`` is true if the agent was replaced, and ``killed`` if that was after SIGKILL.
+    If the agent was replaced, ``exited_at`` is the time by which it had exited, and ``killed`` is true after SIGKILL.
     """
 
     agent: int
     began: float
     ended: float
     killed: bool = False
-    exited: bool = False
+    exited_at: float = 0.0
 
 
 Event = Called | Returned | Believed | Silent | Added | Killed | Absent

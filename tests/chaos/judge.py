@@ -81,7 +81,8 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
     yield from _grants_kept(beliefs, calls, forced)
     closed = list(_closed_by_agents(calls, beliefs, history.absences))
     claimed = [(belief.acquire.ended, belief.closed_until_s) for belief in beliefs if belief.closed_until_s > -inf]
-    yield from _free_is_free(calls, closed + claimed)
+    resent = [belief.acquire for belief in beliefs if _exits_during(belief.acquire, history.absences)]
+    yield from _free_is_free(calls, closed + claimed + [(call.began, call.ended + CLOSED_S) for call in resent])
     name, capacity = calls[0].name, max(call.capacity for call in calls)
     # A delegated hold does not say who holds, so such a read has no place in the order.
     vague = {call.id: call for call in calls if any(shown.delegated for shown in call.shown)}
@@ -252,6 +253,7 @@ def _misses(read: Call, grant: Call) -> bool:
 
 def _no_effect_of_failures(calls: list[Call], absences: list[Absent]) -> Iterator[str]:
     acquires = {call.id: call for call in calls if call.op == Op.ACQUIRE}
+    later_tokens: dict[str, set[int]] = {}
     for read in calls:
         for shown in read.shown:
             acquire = acquires.get(shown.call)
@@ -262,13 +264,16 @@ def _no_effect_of_failures(calls: list[Call], absences: list[Absent]) -> Iterato
                 yield f"{read} showed {acquire} as {'a Redis key' if shown.is_key else 'an ordinary hold'}"
             elif acquire.outcome == Outcome.FAILED and acquire.ended < read.began:
                 yield f"{acquire} ({acquire.error}) failed for certain, but {read} showed it under token {shown.token}"
-            elif acquire.granted and acquire.token < shown.token and not _has_lost_its_agent(acquire, absences):
-                yield f"{acquire} was granted again, under token {shown.token}, as {read} showed"
+            elif acquire.granted and acquire.token < shown.token:
+                later_tokens.setdefault(acquire.id, set()).add(shown.token)
+                if len(later_tokens[acquire.id]) > len(_exits_during(acquire, absences)):
+                    yield f"{acquire} was granted again, under token {shown.token}, as {read} showed"
 
 
-def _has_lost_its_agent(acquire: Call, absences: list[Absent]) -> bool:
-    exits = [(each.began, each.ended) for each in absences if each.exited and each.agent == acquire.agent]
-    return _meets(acquire, exits)
+def _exits_during(acquire: Call, absences: list[Absent]) -> list[Absent]:
+    """Return the exits of its agent that may have left a request of this acquire behind."""
+    exits = (each for each in absences if each.exited_at and each.agent == acquire.agent)
+    return [each for each in exits if _meets(acquire, [(each.began, each.exited_at)])]
 
 
 def _is_recall_for(acquire: Call, shown: Shown, read: Call) -> bool:

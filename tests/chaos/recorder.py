@@ -135,16 +135,21 @@ class Recorder:
             returned = now()  # before the token shows that it is held: this process may be stopped after that
             token, lock_id = lock.token, lock.id
         except LockTimeout as error:
-            is_open = ended_by_sdk(error, wish, now() - began) or (bool(self.agent) and not error.definite)
+            is_open = ended_by_sdk(error, wish, now() - began) or self._may_stay_queued(error)
             self._failed(call, error, Outcome.UNKNOWN if is_open else Outcome.FAILED)
             raise
         except BaseException as error:
-            self._failed(call, error, Outcome.UNKNOWN if isinstance(error, Unavailable) else outcome_of(error))
+            is_open = isinstance(error, Unavailable) or self._may_stay_queued(error)
+            self._failed(call, error, Outcome.UNKNOWN if is_open else outcome_of(error))
             raise
         grant = Grant(call, lock, token, lock_id, wish.mode, wish.permits, wish.capacity)
         self.write(Returned(call, returned, Outcome.OK, token=token))
         self.look(grant)
         return grant
+
+    def _may_stay_queued(self, error: BaseException) -> bool:
+        """Return whether the SDK has reported that an agent's request for a failed acquire may still be granted."""
+        return bool(self.agent) and isinstance(error, Rejected) and not error.definite
 
     def look(self, grant: Grant) -> bool:
         """Record and return whether the holder still relies on the lock. The event includes the current deadline."""

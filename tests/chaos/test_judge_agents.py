@@ -59,12 +59,16 @@ def test_released_lock_may_stay_held_only_after_agent_is_killed(killed: bool, at
 
 @pytest.mark.parametrize(
     ("absent", "good"),
-    [(Absent(1, 2.5, 4.0, exited=True), True), (Absent(1, 2.5, 4.0), False), (Absent(2, 2.5, 4.0, exited=True), False),
-     (Absent(1, 0.5, 1.5, exited=True), False), (Absent(1, 3.5, 4.0, exited=True), False)],
+    [(Absent(1, 2.4, 4.0, exited_at=2.5), True), (Absent(1, 2.4, 4.0), False),
+     (Absent(2, 2.4, 4.0, exited_at=2.5), False), (Absent(1, 0.5, 4.0, exited_at=1.5), False),
+     (Absent(1, 3.5, 4.0, exited_at=3.6), False)],
 )  # fmt: skip
-def test_acquire_may_be_granted_again_only_if_its_agent_exited_during_it(absent: Absent, good: bool) -> None:
-    resent = replace(grant("1-1", 1, 2.0, 3.0), agent=1)
-    assert accepted([resent, release(resent, 3.1, 3.2), get(5.0, 5.1, replace(resent, token=2))], absent) == good
+def test_acquire_may_be_granted_once_more_only_if_its_agent_exited_during_it(absent: Absent, good: bool) -> None:
+    resent = replace(grant("1-1", 1, 2.0, 3.0, mode=Mode.SHARED), agent=1)
+    calls, again = [resent, release(resent, 3.1, 3.2)], get(5.0, 5.1, replace(resent, token=2))
+    refused = replace(asked("2-1", 5.0, 5.1, Outcome.FAILED, "LockTimeout"), tries=True)
+    assert accepted([*calls, again], absent) == accepted([*calls, refused], absent) == good
+    assert not accepted([*calls, again, get(12.0, 12.1, replace(resent, token=3))], absent)
 
 
 def test_two_holders_are_a_violation_even_while_the_agent_is_down() -> None:
