@@ -16,6 +16,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeRemainingColumn
 
+from holdfast_common.protocol.limits import PROCESSES_MAX
+
 from .events import now
 from .faults import FAULTS
 from .keep import keep
@@ -32,6 +34,9 @@ def main() -> int:
     parser.add_argument("--workers", type=int, default=4, help="client processes without an agent")
     parser.add_argument("--agents", type=int, default=2, help="each with two more client processes")
     parser.add_argument("--callers", type=int, default=4, help="concurrent callers in each")
+    parser.add_argument(
+        "--processes", type=int, default=1, help="nodes of each machine, and processes of each router (default: 1)"
+    )
     names = [fault.name for fault in FAULTS]
     parser.add_argument("--faults", nargs="+", choices=names, default=names, metavar="NAME", help="only these faults")
     parser.add_argument("--out", type=Path, help="a new folder for all that is kept; else one in the temporary folder")
@@ -43,6 +48,8 @@ def main() -> int:
     )
     add_network_options(parser, round_trip_ms=0, megabits=0)
     options = parser.parse_args()
+    if not 1 <= options.processes <= PROCESSES_MAX:
+        parser.error(f"--processes must be from 1 to {PROCESSES_MAX}, got {options.processes}")
     # Turn SIGTERM into SystemExit, so that the network namespaces are removed.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     directory = options.out or Path(tempfile.mkdtemp(prefix=f"chaos-{options.seed}-"))
@@ -59,6 +66,7 @@ def main() -> int:
         round_trip_ms=options.round_trip_ms,
         megabits=options.megabits,
         in_pool=options.in_pool or random.Random(f"{options.seed}/pool").choice(list(InPool)),
+        processes=options.processes,
     )
     console = Console(stderr=True)
     console.print(f"seed {plan.seed}, {options.minutes:g} minutes, second pool: {plan.in_pool}, in {directory}")

@@ -29,6 +29,7 @@ GROUPS: Final = (1, 2, 3, 4)
 PINNED_MAX: Final = 64
 """The most slots that may be left to move. The slots of the clients' busiest names are almost always pinned."""
 POOLS_MAX: Final = 4
+META_VOTERS_MAX: Final = 5
 GATES: Final = tuple(f"gate-{number}" for number in range(20))
 KILL_SHARE: Final = 0.5
 """The fraction of the changes of voters during which a node is killed."""
@@ -99,6 +100,7 @@ async def change_replicas(scene: Scene) -> None:
 async def replace_node(scene: Scene) -> None:
     """Kill a node and delete its data. A new node joins under its address."""
     lost = await scene.node()
+    await scene.cluster.until_spread()
     await scene.end(lost, signal.SIGKILL)
     shutil.rmtree(scene.cluster.data_of(lost))
     await _join(scene, lost)
@@ -112,8 +114,9 @@ async def add_and_remove_node(scene: Scene) -> None:
     await scene.pause(0.0, 3.0)
 
     async def remove(admin: Admin) -> None:
-        if any(node.node == leaving for node in (await admin.cluster()).nodes):
-            await admin.remove_node(leaving)
+        for node in (await admin.cluster()).nodes:
+            if node.node in scene.cluster.members(leaving):
+                await admin.remove_node(node.node)
 
     await _retried(scene.cluster, remove)
     await _complete(scene, scene.peers(leaving))
@@ -127,7 +130,7 @@ async def add_and_remove_node(scene: Scene) -> None:
 async def _join(scene: Scene, replaces: int | None) -> None:
     token = (await _retried(scene.cluster, lambda admin: admin.create_join_token(ttl=CHANGE_S))).token
     new = await asyncio.to_thread(scene.cluster.add_node, token, replaces=replaces, timeout_s=CHANGE_S)
-    scene.say(f"node {new} joined")
+    scene.say(f"{scene.cluster.unit} {new} joined")
 
 
 async def _complete(scene: Scene, nodes: list[int], replicas: int = NODES) -> None:
@@ -135,18 +138,21 @@ async def _complete(scene: Scene, nodes: list[int], replicas: int = NODES) -> No
     if scene.chance.random() < KILL_SHARE:
         victim = scene.chance.choice(nodes)
         await scene.pause(0.0, 1.0)
-        scene.say(f"node {victim} killed")
+        scene.say(f"{scene.cluster.unit} {victim} killed")
         await scene.end(victim, signal.SIGKILL)
         await scene.pause(0.0, 2.0)
         await asyncio.to_thread(scene.cluster.restart, victim)
 
+    members = sorted(member for node in nodes for member in scene.cluster.members(node))
+
     def is_done(state: ClusterInfo) -> bool:
-        wanted = [NODES] + [replicas] * (len(state.groups) - 1)
+        wanted = [NODES if len(members) < META_VOTERS_MAX else META_VOTERS_MAX] + [replicas] * (len(state.groups) - 1)
         has_voters = [len(group.voters) for group in state.groups] == wanted
-        has_nodes = sorted(node.node for node in state.nodes) == sorted(nodes)
+        has_nodes = sorted(node.node for node in state.nodes) == members
         return has_nodes and has_voters and not any(group.learners for group in state.groups)
 
     await _until(scene, is_done)
+    await scene.cluster.until_spread()
 
 
 async def _until(scene: Scene, is_done: Callable[[ClusterInfo], bool]) -> None:

@@ -37,6 +37,9 @@ class ChaosCluster(LocalCluster):
     clocks drift and lets another node's wall clock jump. With ``slow_disks``, the nodes' syncs can be delayed.
     """
 
+    unit = "node"
+    """The word for an entry of ``nodes``, which is what fails as a whole."""
+
     def __init__(
         self,
         data: Path | None = None,
@@ -124,10 +127,29 @@ class ChaosCluster(LocalCluster):
     def data_of(self, number: int) -> Path:
         return self.directory / self._local_nodes()[number].name
 
+    def members(self, number: int) -> dict[int, Path]:
+        """Return the nodes that an entry of ``nodes`` runs, with their data directories."""
+        return {number: self.data_of(number)}
+
+    def leaders(self) -> dict[int, int]:
+        """Return the entry of ``nodes`` that leads each group."""
+        return self.status().leaders()
+
+    def failure(self, number: int) -> int | None:
+        """Return the code with which a node of this entry of ``nodes`` has exited, or None if all are running."""
+        return self.nodes[number].exit_code()
+
+    def child_pids(self) -> list[int]:
+        """Return the ids of the nodes and routers that a parent process runs."""
+        return []
+
+    async def until_spread(self) -> None:
+        """Wait until no machine has half of a group's voters, which a machine with one node never has."""
+
     def node_prefix(self, number: int) -> list[str]:
         host = self.node_host(number)
         # The disk's wrapper comes last, because it runs the node in its own process.
-        disk = [sys.executable, slow_node.__file__, str(self._delay_file(host))] if self._slow_disks else []
+        disk = self._disk_of(host) if self._slow_disks else []
         return [*(self.links.prefix(host) if self.links is not None else []), *self._clock_of(host), *disk]
 
     def node_arguments(self, number: int) -> list[str]:
@@ -160,6 +182,9 @@ class ChaosCluster(LocalCluster):
 
     def _delay_file(self, host: int) -> Path:
         return self.directory.with_name(f"sync-delay-{host}").absolute()
+
+    def _disk_of(self, host: int) -> list[str]:
+        return [sys.executable, slow_node.__file__, str(self._delay_file(host))]
 
     def _clock_of(self, host: int) -> list[str]:
         if self._clocks is None or host not in (DRIFTING, JUMPING):

@@ -47,7 +47,7 @@ def small_disk(at: Path) -> Iterator[None]:
     aside = at.with_name(at.name + ".aside")
     at.rename(aside)
     at.mkdir(mode=0o700)
-    used = sum(file.stat().st_size for file in aside.iterdir())
+    used = sum(file.stat().st_size for file in aside.rglob("*"))
     options = f"mode=700,size={DISK_BYTES + 2 * used}"
     mount = ["mount", "-t", "tmpfs", "-o", options, "holdfast", str(at)]
     subprocess.run(mount, check=True, capture_output=True)

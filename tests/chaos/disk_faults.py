@@ -67,7 +67,7 @@ async def fill_disk(scene: Scene) -> None:
     with small_disk(directory):
         await scene.restart(node)
         ballast = await asyncio.to_thread(fill, directory)
-        code = await scene.ended(node)
+        code = await scene.failed(node)
         if code != EXIT_DISK:
             raise FaultFailed(f"node {node} ended with code {code}, not {EXIT_DISK}, when its disk was full")
         ballast.unlink()
@@ -80,7 +80,8 @@ async def tear_journal(scene: Scene) -> None:
     """Add a torn write after a journal's last record, and check that the node still starts."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
-    tear_tail(scene.cluster.data_of(node), scene.chance)
+    for directory in scene.cluster.members(node).values():
+        tear_tail(directory, scene.chance)
     await scene.restart(node)
 
 
@@ -98,6 +99,7 @@ async def flip_and_restore(scene: Scene) -> None:
 async def flip_and_replace(scene: Scene) -> None:
     """Flip a journal byte, then replace the disk offline as ``docs/operations/recovery.md`` describes."""
     node = await scene.node()
+    await scene.cluster.until_spread()
     await scene.end(node, signal.SIGKILL)
     flip = await asyncio.to_thread(flip_synced, scene.cluster.data_of(node), scene.chance)
     scene.say(f"{flip.path.name}, byte {flip.offset}")
@@ -114,7 +116,8 @@ async def _refuses(scene: Scene, node: int) -> None:
         await asyncio.to_thread(scene.cluster.restart, node)
     except ClusterError:
         pass  # as it must
-    code = scene.cluster.nodes[node].exit_code()
+    code = scene.cluster.failure(node)
+    scene.cluster.kill(node)  # A service would keep its other nodes running.
     if code != EXIT_DATA:
         raise FaultFailed(f"node {node} ended with code {code}, not {EXIT_DATA}, when a synced byte was flipped")
 
@@ -124,11 +127,13 @@ def _replace(scene: Scene, node: int) -> None:
     new = directory.with_name(directory.name + ".new")
     survivors = [str(scene.cluster.data_of(peer)) for peer in scene.peers(node)]
     holdfast = str(Path(sys.executable).with_name("holdfast"))
-    command = [holdfast, "node", "replace", "--node", str(node), "--out", str(new)]
-    done = subprocess.run([*command, *survivors], capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise FaultFailed(f"node {node} could not be replaced: {done.stderr}")
-    assert json.loads(done.stdout)["node"] == node
+    for member, old in scene.cluster.members(node).items():
+        command = [holdfast, "node", "replace", "--node", str(member), "--out", str(new / old.relative_to(directory))]
+        command += [*survivors, str(new)] if new.exists() else survivors
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            raise FaultFailed(f"node {member} could not be replaced: {done.stderr}")
+        assert json.loads(done.stdout)["node"] == member
     shutil.rmtree(directory)
     new.rename(directory)
 
@@ -136,5 +141,5 @@ def _replace(scene: Scene, node: int) -> None:
 async def _caught_up(scene: Scene, node: int) -> None:
     """Wait until the node has caught up. No other disk may be lost before then."""
     async with asyncio.timeout(READY_S):
-        while (scene.cluster.data_of(node) / "fresh").exists():
+        while any((directory / "fresh").exists() for directory in scene.cluster.members(node).values()):
             await asyncio.sleep(0.05)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
 
-from . import agent_faults, changes, damage, disk_faults, floods, link_faults, network, process_faults
+from . import agent_faults, changes, child_faults, damage, disk_faults, floods, link_faults, network, process_faults
 from .cluster import libfaketime
 from .scene import Scene
 from .steady import SHORT_SYNC_S, SYNC_S
@@ -109,4 +109,12 @@ SLOW_DISKS = (
     Fault(disk_faults.very_slow_all_disks, Lane.NODES, 2, is_tolerated=True, sync_s=SYNC_S),
 )
 FLOOD = Fault(floods.flood, Lane.TENANTS, 1)
-FAULTS = (*FAILURES, *CHANGES, *SLOW_DISKS, FLOOD)
+CHILDREN = (
+    Fault(child_faults.kill_node_child, Lane.NODES, 5, is_tolerated=True),
+    Fault(child_faults.stop_node_child, Lane.NODES, 4, is_tolerated=True),
+    Fault(child_faults.kill_router_child, Lane.ROUTERS, 3, is_tolerated=True),
+    Fault(child_faults.stop_router_child, Lane.ROUTERS, 2, is_tolerated=True),
+    Fault(child_faults.hang_router_child, Lane.ROUTERS, 1, is_tolerated=True),
+)
+"""The faults that apply only to services with several processes."""
+FAULTS = (*FAILURES, *CHANGES, *SLOW_DISKS, FLOOD, *CHILDREN)

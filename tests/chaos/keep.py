@@ -27,6 +27,7 @@ def keep(plan: Plan, report: Report) -> None:
         "round_trip_ms": plan.round_trip_ms,
         "megabits": plan.megabits,
         "in_pool": plan.in_pool,
+        "processes": plan.processes,
         "faults": msgspec.to_builtins(report.spans),
     }
     (plan.directory / "faults.json").write_text(json.dumps(schedule, indent=1))

@@ -26,7 +26,7 @@ from .changes import create_pool_with_tenant
 from .cluster import NODE_HOSTS, ChaosCluster, libfaketime
 from .coverage import Coverage, coverage_of
 from .events import EventFile, now, read_events
-from .faults import FAULTS, FLOOD, Fault, Lane, Need, missing_needs
+from .faults import CHILDREN, FAULTS, FLOOD, Fault, Lane, Need, missing_needs
 from .floods import create_flooders
 from .history import History
 from .judge import violations
@@ -36,6 +36,7 @@ from .network import Network
 from .recipes import JOB, ORDERS
 from .recorder import Recorder, Wish
 from .scene import READY_S
+from .services import ServiceCluster
 from .sets import Set, SetStore
 from .starvation import Starvation
 from .steady import SteadyHolders
@@ -86,6 +87,8 @@ class Plan:
     megabits: float = 0.0
     """The bandwidth of each link in Mbit/s, or 0 for no limit."""
     in_pool: InPool = InPool.NONE
+    processes: int = 1
+    """The number of nodes of each machine, and of processes of each router."""
 
 
 @dataclass(slots=True)
@@ -110,6 +113,7 @@ class Report:
     starved_s: float = 0.0
     flooded: dict[str, list[Tally]] = field(default_factory=dict)
     """The results of the floods, by interface."""
+    processes: int = 1
 
     def gaps_s(self, lane: str) -> list[float]:
         """Return the longest time without a grant for each fault in the lane."""
@@ -119,17 +123,12 @@ class Report:
 def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     """Execute the plan, writing its files to ``plan.directory`` and calling ``progress`` periodically."""
     missing = missing_needs()
-    needs_relays = plan.proxies or plan.round_trip_ms or plan.megabits or Need.NETWORK in missing
-    links = Relays(HOSTS) if needs_relays else Network(HOSTS)
+    cluster = _create_cluster(plan, missing)
     clients = plan.directory / "clients"
     clients.mkdir(parents=True)
-    slow_disks = any(fault.sync_s for fault in plan.faults)
-    cluster = ChaosCluster(
-        plan.directory / "cluster", links=links, routers=2, clocks=libfaketime(), slow_disks=slow_disks
-    )
     with cluster, ExitStack() as running:
-        if isinstance(links, Relays):
-            _shape(links, plan)
+        if isinstance(cluster.links, Relays):
+            _shape(cluster.links, plan)
         steady_key = _place_tenants(cluster, plan.in_pool)
         if FLOOD in plan.faults:
             cluster.flooder_keys = asyncio.run(create_flooders(cluster))
@@ -144,14 +143,27 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
         )
         SetStore(workers.store).close()
         faults = [fault for fault in plan.faults if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
+        faults = [fault for fault in faults if plan.processes > 1 or fault not in CHILDREN]
         nemesis = Nemesis(cluster, workers, faults, plan.seed, plan.enough)
         agent_urls = [agent.url for agent in agents]
         steady = SteadyHolders(clients, cluster.guardian, steady_key, cluster.router_addresses, agent_urls)
         running.enter_context(steady)
-        starvation = running.enter_context(Starvation(plan.directory, ignored=lambda: workers.running))
+        starvation = running.enter_context(Starvation(plan.directory, lambda: workers.running, cluster.child_pids))
         report = asyncio.run(_Run(plan, cluster, workers, nemesis, steady, starvation).go(progress))
-    report.missing = missing
+    report.missing, report.processes = missing, plan.processes
     return report
+
+
+def _create_cluster(plan: Plan, missing: dict[Need, str]) -> ChaosCluster:
+    data, slow_disks = plan.directory / "cluster", any(fault.sync_s for fault in plan.faults)
+    needs_relays = plan.proxies or plan.round_trip_ms or plan.megabits or Need.NETWORK in missing
+    if plan.processes == 1:
+        links = Relays(HOSTS) if needs_relays else Network(HOSTS)
+        return ChaosCluster(data, links=links, routers=2, clocks=libfaketime(), slow_disks=slow_disks)
+    if needs_relays:
+        why = missing.get(Need.NETWORK, "omit --proxies, --round-trip-ms and --megabits")
+        raise SystemExit(f"--processes needs network namespaces, because relays give all machines one address: {why}")
+    return ServiceCluster(data, plan.processes, links=Network(HOSTS), clocks=libfaketime(), slow_disks=slow_disks)
 
 
 def _place_tenants(cluster: ChaosCluster, in_pool: InPool) -> str:

@@ -49,15 +49,15 @@ class Scene:
         return self.cluster.links
 
     async def node(self) -> int:
-        """Choose either a random node or the leader of a random group."""
+        """Choose either a random node or the leader of a random group. With several processes, choose its machine."""
         number = self.chance.choice(list(self.cluster.nodes))
         if self.chance.random() < 0.7:
             try:
-                leaders = (await asyncio.to_thread(self.cluster.status)).leaders()
+                leaders = await asyncio.to_thread(self.cluster.leaders)
                 number = self.chance.choice([leaders[group] for group in sorted(leaders)] or [number])
             except HoldfastError:
                 pass  # the router has a fault of its own
-        self.say(f"node {number}")
+        self.say(f"{self.cluster.unit} {number}")
         return number
 
     def peers(self, node: int) -> list[int]:
@@ -111,6 +111,13 @@ class Scene:
         """Wait for the node to exit, and return its exit code or the negated number of the signal that killed it."""
         async with asyncio.timeout(READY_S):
             while (code := self.cluster.nodes[node].exit_code()) is None:
+                await asyncio.sleep(0.01)
+        return code
+
+    async def failed(self, node: int) -> int:
+        """Wait until the node, or one process of its service, has exited by itself. Return the exit code."""
+        async with asyncio.timeout(READY_S):
+            while (code := self.cluster.failure(node)) is None:
                 await asyncio.sleep(0.01)
         return code
 

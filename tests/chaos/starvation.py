@@ -22,16 +22,22 @@ WAITING_SHARE: Final = 0.75
 
 
 class Starvation:
-    """Watches all child processes except ``ignored``, inside a ``with`` block.
+    """Watches all child processes except ``ignored``, and the pids in ``further``, inside a ``with`` block.
 
     Each sample also syncs a file in ``directory``. If it takes twice its time, the machine or its disk has stalled,
     which stops all nodes at once.
     """
 
-    def __init__(self, directory: Path, ignored: Callable[[], Iterable[ServerProcess]] = tuple) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        ignored: Callable[[], Iterable[ServerProcess]] = tuple,
+        further: Callable[[], Iterable[int]] = tuple,
+    ) -> None:
         self.periods: list[tuple[float, float]] = []
         self._directory = directory
         self._ignored = ignored
+        self._further = further
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="starvation", daemon=True)
 
@@ -58,7 +64,8 @@ class Starvation:
     def _waited_s(self) -> dict[int, float]:
         """Return the total time that each process's main thread has spent in the kernel's run queue."""
         waited_s = {}
-        for pid in {child.pid for child in psutil.Process().children()} - {each.pid for each in self._ignored()}:
+        pids = {child.pid for child in psutil.Process().children()} - {each.pid for each in self._ignored()}
+        for pid in pids.union(self._further()):
             with suppress(OSError):
                 waited_s[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
         return waited_s

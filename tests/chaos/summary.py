@@ -6,7 +6,7 @@ import statistics
 from collections import Counter
 
 from .events import Outcome
-from .faults import Lane
+from .faults import FAULTS, Lane
 from .run import Report
 
 VIOLATIONS_SHOWN = 20
@@ -15,6 +15,8 @@ VIOLATIONS_SHOWN = 20
 def summary(report: Report) -> str:
     history = report.history
     lines = [f"{len(history.calls)} calls, {history.grants()} grants in {report.ended - report.began:.0f} s"]
+    if report.processes > 1:
+        lines.append(f"{report.processes} processes in each service; faults of nodes and routers hit whole services")
     lines += report.coverage.lines()
     lines.append(f"through agents: {report.by_agents} grants, {report.local} of them local")
     lines.append("other ways: " + ", ".join(f"{way} {grants}" for way, grants in sorted(history.ways().items())))
@@ -41,6 +43,8 @@ def _listed(kinds: Counter[str]) -> str:
 def _faults(report: Report) -> list[str]:
     kinds = Counter(span.fault for span in report.spans)
     lines = [f"{len(report.spans)} faults: {_listed(kinds)}"]
+    if report.processes > 1:
+        lines.append("not injected: " + (", ".join(each.name for each in FAULTS if each.name not in kinds) or "none"))
     for interface, tallies in sorted(report.flooded.items()):
         refused, served = sum(each.refused for each in tallies), sum(each.served for each in tallies)
         lines.append(f"{len(tallies)} floods over {interface}: {refused} requests refused, {served} served")

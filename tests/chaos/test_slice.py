@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from .faults import CHANGES, FAILURES, Fault, Lane
+from .faults import CHANGES, CHILDREN, FAILURES, Fault, Lane, Need
 from .keep import keep
+from .machine import needs
 from .nemesis import Nemesis
 from .run import InPool, Plan, make
 from .sets import Set
@@ -54,6 +55,21 @@ def test_run_on_distant_and_narrow_links_violates_no_guarantee(tmp_path: Path) -
     )
     report = make(plan, _silent)
     assert report.violations == []
+    assert report.keeping.kept > 0
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@needs(Need.NETWORK)
+def test_faults_of_machines_and_of_their_single_processes_violate_no_guarantee(tmp_path: Path) -> None:
+    faults = (*(fault for fault in FAILURES if fault.name in ("kill_node", "stop_node", "cut_node")), *CHILDREN)
+    plan = Plan(0, SEED, tmp_path / "chaos", workers=2, agents=1, faults=faults, spaced=len(faults), processes=2)
+    report = make(plan, _silent)
+    if report.violations:
+        keep(plan, report)
+    assert report.violations == []
+    assert report.keeping.covered.keys() == {fault.name for fault in faults}
     assert report.keeping.kept > 0
 
 
