@@ -17,7 +17,7 @@ from unittest import mock
 import msgspec
 
 from holdfast_common.protocol import changes, usage
-from holdfast_common.protocol.frames import Kind, OperationBatch, Options, Reason, Stamped, encode
+from holdfast_common.protocol.frames import ENDED_BY_OWNER, Kind, OperationBatch, Options, Reason, Stamped, encode
 from holdfast_common.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast_common.protocol.redis_keys import HASH_PREFIX, KeyType
 from holdfast_common.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
@@ -35,6 +35,15 @@ EVERY = 16
 
 LABELS = ("\U0001fa77", "\U0001faea", "a\u200db", "a\nb")
 """Labels used from level 5 on. All but the last are valid, whether or not the interpreter considers them printable."""
+RARE_STEPS = (
+    trace_steps.Rise(),
+    trace_steps.Do(Kind.OPEN, options=Options(session=trace_steps.SESSIONS[0])),
+    trace_steps.Do(Kind.ACQUIRE, lease=1),
+    trace_steps.Do(Kind.END, 1, options=Options(session=trace_steps.SESSIONS[0], now=True, mode=ENDED_BY_OWNER)),
+    trace_steps.Do(Kind.CREATE, name=1, options=Options(mode=int(KeyType.STRING), metadata=b"first")),
+    trace_steps.Do(Kind.UPDATE, name=1, options=Options(mode=int(KeyType.STRING), metadata=b"second", steal=True)),
+)
+"""The start of one log from level 8 on. Random steps seldom make these operations succeed."""
 
 Entry = tuple[int, int, bytes | None]
 
@@ -82,7 +91,7 @@ def steps_of(seed: int, level: int) -> list[Any]:
         steps = [with_loss(rng, step) for step in steps]
     if level > 1 and not coordinates:
         steps.insert(seed % 10, trace_steps.Rise())
-    return steps
+    return [*RARE_STEPS, *steps] if level >= 8 and seed == 0 else steps
 
 
 def locks(seed: int, level: int) -> dict[str, Any]:

@@ -3,8 +3,10 @@
 Run this once for each release, on Linux. It writes ``samples/VERSION.tar.xz``, with these contents:
 
 - ``cluster``: the directory of a local cluster that has gained a node, a group and a pool, and has had a disk replaced
+  and an audit file trimmed
 - ``cluster.backup``, and the directory ``restored`` that ``holdfast restore`` makes from it
 - ``founded`` and ``refounded``: the settings, record and node of ``holdfast init``, without and with that backup
+- ``machine``: like ``founded``, but with three processes, of which the last is removed. Its journals have pauses
 - ``formed``: the directories of ``holdfast node form``, of which the first is marked as started late
 - ``history``: the history file of one of the cluster's nodes, with a floor as if it had been full
 - ``tenants.toml``: a file with a plan of its own, which has been applied to the cluster
@@ -26,38 +28,49 @@ import sys
 import tarfile
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, chdir, closing, contextmanager, suppress
+from itertools import combinations
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
+import pytest
 import redis
 
+import holdfast.admin
 import holdfast.sync
 from holdfast.cluster import LocalCluster
 from holdfast.fencing import files
 from holdfast_agent.reload import STATE_FD_VARIABLE
 from holdfast_agent.saved import Passed, SavedAgent
 from holdfast_common.protocol.security.join_tokens import new_join_token
+from holdfast_shard.formation import REMOVED_MARKER_FILE
+from holdfast_shard.node.audit_space import trim
+from holdfast_shard.node.audit_space.room import AUDIT_FILE
 from holdfast_shard.node.cluster.late_start import LATE_AFTER_S, note_late_start
 from holdfast_shard.raft.disk import RealDisk
 from holdfast_shard.recorder import retention
 from holdfast_shard.recorder.channel import FILE, WAL_FILE
 from tests.shard.recorder.store import Store
 from tests.support.history import await_records, await_traces
-from tests.support.polling import wait_until
+from tests.support.polling import until, wait_until
 
 from ..integration.running import HOLDFAST
 from .history import served_by
 from .samples import (
+    FURTHER_PORTS,
     LONE_NODE,
     LOST_NAMES,
     NAMES,
+    PAUSED_NAMES,
     PORTS,
     PREFIXES,
     RESTORE_OPTIONS,
     SAMPLES,
+    audit_numbers,
     contents,
     initialized,
     named,
@@ -69,7 +82,7 @@ from .samples import (
 
 HOUR_S = 3600
 YEAR_S = 365 * 24 * HOUR_S
-DIRECTORIES = ("cluster", "restored", "founded", "refounded", "formed", "history")
+DIRECTORIES = ("cluster", "restored", "founded", "refounded", "machine", "formed", "history")
 FILES = ("cluster.backup", "tenants.toml", "agent.state", ".total.fence", "expected.json")
 TENANTS = """
 [plans.gold]
@@ -80,6 +93,12 @@ quotas = { rate = 20_000, held = 500_000 }
 [tenants.bank]
 plan = "gold"
 quotas.sessions = 50_000
+"""
+MACHINE = """
+[node]
+processes = 3
+memory-limit = "64MiB"
+history-size = 0
 """
 AGENT = f"""
 import os, sys
@@ -199,6 +218,29 @@ def cause_incidents(cluster: LocalCluster, key: str) -> None:
     await_traces(cluster, 2, key)
 
 
+async def cause_downtime(cluster: LocalCluster) -> None:
+    """Stop most voters of a shard group, but not of the meta group, until the history has that event."""
+    meta, *groups = map(set, await voters_of(cluster))
+    stopped = next(pair for group in groups for pair in combinations(group, 2) if not meta.issuperset(pair))
+    async with cluster.admin() as admin:
+
+        async def lasting_events() -> set[str]:
+            return {event.kind async for event in admin.events() if event.to_ms is None}
+
+        async def is_down() -> bool:
+            return "leaderless" in await lasting_events()
+
+        async def is_over() -> bool:
+            return not await lasting_events() & {"leaderless", "down"}
+
+        for node in stopped:
+            cluster.kill(node, signal.SIGTERM)
+        await until(is_down, 120, interval_s=1)
+        for node in stopped:
+            cluster.restart(node, 120)
+        await until(is_over, 120, interval_s=1)
+
+
 def keep_history(data: Path) -> dict[str, Any]:
     """Copy a node's history file into the folder ``history``, and return what a recorder serves from it."""
     source, folder = min(data.glob(f"*/{FILE}")), Path("history")
@@ -263,6 +305,16 @@ def replace_disk(data: Path, nodes: dict[int, Path], voters: list[set[int]]) -> 
     shutil.rmtree(data / "logs")
 
 
+def trim_audit(directories: list[Path]) -> str:
+    """Trim the largest of these nodes' audit files as if its disk were nearly full, and return its path."""
+    file = max((path for each in directories for path in each.glob(AUDIT_FILE)), key=lambda path: path.stat().st_size)
+    with mock.patch.object(trim, "room", return_value=2 * file.stat().st_size):
+        trim.trim(file.parent, os.getppid(), Counter())
+    numbers, dropped = audit_numbers(file)
+    assert 0 < dropped < len(numbers), "the audit file must have both gaps and records"
+    return str(file)
+
+
 async def voters_of(cluster: LocalCluster) -> list[list[int]]:
     async with cluster.admin() as admin:
         return [list(group.voters) for group in (await admin.cluster()).groups]
@@ -276,23 +328,63 @@ def with_settings(folder: Path) -> Path:
     return folder
 
 
+async def shrink_and_pause(url: str, keys: dict[str, str]) -> None:
+    """Remove the last process of the sample machine. Then offer names until the tenant is paused."""
+    async with holdfast.admin.connect(url, keys["operator_key"], timeout=60) as admin:
+
+        async def has_all_nodes() -> bool:
+            return len((await admin.cluster()).nodes) == 3
+
+        await until(has_all_nodes, 120, interval_s=1)
+        state = await admin.wait_until_settled(timeout=300)
+        (node,) = (each.node for each in state.nodes if each.address.endswith(f":{FURTHER_PORTS[-1]}"))
+        command("node", "remove", str(node), "--yes", HOLDFAST_URL=url, HOLDFAST_OPERATOR_KEY=keys["operator_key"])
+        await until(Path("machine/node/process-3", REMOVED_MARKER_FILE).exists, 120)
+        state = await admin.wait_until_settled(timeout=300)
+        assert len({node for group in state.groups[1:] for node in group.voters}) == 2, "each node must have locks"
+    async with holdfast.connect(url, keys["api_key"], timeout=60) as client:
+        with suppress(holdfast.QuotaExceeded):
+            for first in range(0, 20_000, 100):
+                await client.offer(*(f"{{large}}/{first + number}" for number in range(100)))
+                await asyncio.sleep(0.2)  # The guard must check in between, or the sample grows.
+        with pytest.raises(holdfast.QuotaExceeded, match="short of memory"):
+            await client.try_lock(PAUSED_NAMES[1], ttl=HOUR_S)
+
+
+def record_machine() -> dict[str, Any]:
+    """Write the folder ``machine``, and return its API key and rows."""
+    folder = with_settings(Path("machine"))
+    with (folder / "holdfast.toml").open("a") as settings:
+        settings.write(MACHINE)
+    with initialized(folder, "--groups", "2") as (url, result):
+        key = result["api_key"]
+        fill_with_sdk(url, key, PREFIXES[0])
+        asyncio.run(shrink_and_pause(url, result))
+        return {"key": key, "rows": asyncio.run(rows(url, key, NAMES + PAUSED_NAMES))}
+
+
 def record() -> None:
     """Write all samples into the working directory."""
+    machine = record_machine()
     Path("tenants.toml").write_text(TENANTS)
     data = Path("cluster")
     with started(SampleCluster(data, history_interval=2)) as cluster:
         keys = asyncio.run(grow(cluster))
+    time.sleep(5)  # The history notes an outage of all routers only if it is longer than a round.
     # A new router takes an hourly reading of the usage.
     with started(SampleCluster(data, history_interval=2, trace_ratio=1)) as cluster:
         keys["paused"] = asyncio.run(change_tenants(cluster))
+        asyncio.run(cause_downtime(cluster))
         cause_incidents(cluster, keys["shop"])
         expected = {"keys": keys, "agent": reload_agent(cluster), "voters": asyncio.run(voters_of(cluster))}
         command("backup", "cluster.backup", **cluster.environment)
         expected["cluster"] = asyncio.run(contents(cluster.url, keys))
+    expected["machine"] = machine
     expected["history"] = keep_history(data)
     (joined,) = (file.parent for file in data.glob("*/joined"))
     nodes = {1: data / "node-1", 2: data / "node-2", 3: data / "node-3", 4: joined}
     replace_disk(data, nodes, [set(each) for each in expected["voters"]])
+    expected["trimmed"] = trim_audit([nodes[node] for node in expected["voters"][0]])
 
     options = ["--nodes", LONE_NODE, "--replicas", "1", *RESTORE_OPTIONS]
     command("restore", "cluster.backup", "--out", "restored", *options)

@@ -17,6 +17,7 @@ import msgspec
 
 import holdfast
 import holdfast.admin
+from holdfast_shard.siblings import port_offset
 from tests.support.polling import wait_until
 
 from ..integration.running import HOLDFAST
@@ -35,7 +36,11 @@ LOST_NAMES = ("lost/hung", "lost/key")
 """The names whose holds only level 7 and later count as lost."""
 RESTORE_OPTIONS = ("--closed-for", "0s", "--yes")
 LONE_NODE = f"127.0.0.1:{PORTS[-1]}"
-"""The address of the node in each sample cluster that has only one."""
+"""The address of the first node in each sample cluster that has only one machine."""
+FURTHER_PORTS = [PORTS[-1] + port_offset(process) for process in (2, 3)]
+"""The ports of that machine's further processes."""
+PAUSED_NAMES = ["{large}/0", "{large}/rejected"]
+"""A name that was offered before its tenant was paused, and one whose acquire the pause has rejected."""
 
 
 def unpack(archive: Path, directory: Path) -> None:
@@ -49,7 +54,7 @@ def reserved_ports() -> Iterator[None]:
     """Wait until no other test on this machine uses the ports. Raise ``OSError`` if another program does."""
     with Path(tempfile.gettempdir(), "holdfast-samples.lock").open("a") as file:
         wait_until(lambda: _try_lock(file.fileno()), "another test to free the samples' ports", 300)
-        for port in PORTS:
+        for port in (*PORTS, *FURTHER_PORTS):
             socket.create_server(("127.0.0.1", port)).close()
         yield
 
@@ -134,6 +139,14 @@ async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
                 name: [past.reason for past in (await admin.history(name, "shop")).past] for name in LOST_NAMES
             }
     return json.loads(msgspec.json.encode(found))
+
+
+def audit_numbers(file: Path) -> tuple[list[int], int]:
+    """Return the sequence numbers of an audit file's records and gaps, and the number of dropped records."""
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    ranges = [line.get("missing", [line["seq"]] * 2) for line in lines]
+    numbers = [seq for first, last in ranges for seq in range(first, last + 1)]
+    return numbers, sum(line.get("dropped", 0) for line in lines)
 
 
 def named(value: object) -> Any:
