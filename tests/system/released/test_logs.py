@@ -18,7 +18,9 @@ from holdfast_common.protocol.frames import (
     ALLOWS_HANDOVERS,
     ENDED_BY_OWNER,
     FIRST_READ_KIND,
+    MEMORY,
     REGISTRATION_INDEX,
+    Answers,
     Kind,
     OperationBatch,
     Options,
@@ -45,7 +47,7 @@ from holdfast_shard.machine.move_records import ImportSlots, MovedJob, MovedRow,
 from .record import LOGS
 from .replay import LIMITS, can_set_limits, limits_set_to, machine_for, read
 
-RELEASED = range(OLDEST, REPORTING_LEVEL + 1)
+RELEASED = range(OLDEST, PAUSING_LEVEL + 1)
 """The levels that a release has shipped. A later one may still change, so its logs are not kept."""
 WITH_CASES = range(HARDENED_LEVEL, RELEASED.stop)
 """The released levels that also have recorded cases, and a file with the limits that they added."""
@@ -68,6 +70,13 @@ ADDED_AT = {
     REPORTING_LEVEL: {Kind.POLLED},
     PAUSING_LEVEL: {Kind.PAUSE},
 }
+REJECTED_WHILE_PAUSED = {
+    Status.QUOTA_HELD: {Kind.ACQUIRE, Kind.CLAIM, Kind.MARK, Kind.PROCLAIM, Kind.CREATE, Kind.UPDATE},
+    Status.QUOTA_WAITERS: {Kind.ACQUIRE, Kind.CLAIM},
+    Status.QUOTA_SESSIONS: {Kind.OPEN},
+    Status.UNREGISTERED: {Kind.REGISTER, Kind.ACQUIRE},
+}
+"""The operations that a pause rejects with each status. The last status can be that of any client's first batch."""
 META_KINDS = {Kind.ANNOUNCE, Kind.CHANGE, Kind.REPORT, Kind.METER, Kind.ARRANGE, Kind.JOIN}
 
 
@@ -104,12 +113,28 @@ def test_every_operation_of_a_level_succeeds_in_a_recorded_log(kind: str, level:
         "meta": {*META_KINDS, Kind.MOVE, *get_args(Action | ExpiryAction | PoolAction | Record), Move, MoveEnd},
     }
     later = {each for added_at, added in ADDED_AT.items() if added_at > level for each in added}
-    logs = [*read(LOGS / f"level-{level}.xz")[kind], *read(LOGS / f"level-{level}-cases.xz")[kind]]
-    assert {each for known in logs for each in successes(kind, known, level)} == expected[kind] - later
+    assert {each for known in logs_of(kind, level) for each in successes(kind, known, level)} == expected[kind] - later
 
 
-def successes(kind: str, known: dict[str, Any], level: int) -> Iterator[object]:
-    """Yield the kind of each operation that succeeds at the level, its variants, and the types of its records."""
+@pytest.mark.long
+@pytest.mark.parametrize("level", range(PAUSING_LEVEL, RELEASED.stop))
+def test_every_rejection_of_a_paused_tenant_is_in_a_recorded_log(level: int) -> None:
+    found = {
+        (answers.statuses[position], batch.kinds[position])
+        for known in logs_of("locks", level)
+        for batch, answers in results("locks", known, level)
+        for position, detail in answers.details.items()
+        if detail == MEMORY
+    }
+    assert found >= {(status, kind) for status, kinds in REJECTED_WHILE_PAUSED.items() for kind in kinds}
+
+
+def logs_of(kind: str, level: int) -> list[dict[str, Any]]:
+    return [*read(LOGS / f"level-{level}.xz")[kind], *read(LOGS / f"level-{level}-cases.xz")[kind]]
+
+
+def results(kind: str, known: dict[str, Any], level: int) -> Iterator[tuple[OperationBatch, Answers]]:
+    """Apply a log, and yield each batch at the level with its responses."""
     machine = machine_for(kind, known)
     with limits_set_to(known.get("limits", {})):
         for index, term, payload in known["log"]:
@@ -118,13 +143,18 @@ def successes(kind: str, known: dict[str, Any], level: int) -> Iterator[object]:
                 continue
             for request, encoded in zip(parse_entry(payload)[2], answers, strict=True):
                 for at, answered in enumerate(decode_answer_list(encoded)):
-                    batch = decode_stamped_with_caller(request)[at].batch
-                    for position, status in enumerate(answered.statuses):
-                        if status == Status.OK:
-                            operation = Kind(batch.kinds[position])
-                            yield operation
-                            yield from map(type, records_in(kind, operation, batch.options.get(position)))
-                            yield from variants_of(batch, position, level)
+                    yield decode_stamped_with_caller(request)[at].batch, answered
+
+
+def successes(kind: str, known: dict[str, Any], level: int) -> Iterator[object]:
+    """Yield the kind of each operation that succeeds at the level, its variants, and the types of its records."""
+    for batch, answers in results(kind, known, level):
+        for position, status in enumerate(answers.statuses):
+            if status == Status.OK:
+                operation = Kind(batch.kinds[position])
+                yield operation
+                yield from map(type, records_in(kind, operation, batch.options.get(position)))
+                yield from variants_of(batch, position, level)
 
 
 def variants_of(batch: OperationBatch, position: int, level: int) -> list[str]:

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import sqlite3
+import sys
 from contextlib import closing
 
 import msgspec
@@ -16,7 +17,8 @@ import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.fencing import TokenTooOld, files
 from holdfast_agent.saved import Passed, SavedAgent
-from holdfast_shard.formation import caught_up_groups, load_directory
+from holdfast_common.protocol.batches import pause_request
+from holdfast_shard.formation import caught_up_groups, load_directory, node_directories
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.node.cluster.known_tokens import TOKENS_FILE, KnownTokens
 from holdfast_shard.node.cluster.late_start import LATE_MARKER_FILE
@@ -33,8 +35,10 @@ from .checkout import ROOT
 from .history import served_by
 from .samples import (
     NAMES,
+    PAUSED_NAMES,
     RESTORE_OPTIONS,
     SAMPLES,
+    audit_numbers,
     contents,
     initialized,
     named,
@@ -44,9 +48,10 @@ from .samples import (
     unpack,
 )
 
-VERSIONS = ("0.5.0", "0.6.0", "0.7.0")
+VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0")
 since_0_6 = pytest.mark.parametrize("expected", VERSIONS[1:], indirect=True)
 since_0_7 = pytest.mark.parametrize("expected", VERSIONS[2:], indirect=True)
+since_0_8 = pytest.mark.parametrize("expected", VERSIONS[3:], indirect=True)
 
 
 @pytest.fixture(params=VERSIONS)
@@ -161,6 +166,40 @@ async def test_cluster_founded_from_a_backup_keeps_its_contents_when_init_is_rep
         await assert_tokens_rise(url, expected)
 
 
+@since_0_8
+def test_sample_machine_has_two_nodes_a_removed_one_and_pauses(expected, tmp_path):
+    data = tmp_path / "machine/node"
+    assert (data / "process-3").is_dir()
+    assert node_directories([data]) == [data, data / "process-2"]
+    assert any(pause_request([1]) in journal.read_bytes() for journal in data.glob("**/journal-*"))
+    offered, rejected = (expected["machine"]["rows"][name] for name in PAUSED_NAMES)
+    assert (list(offered["marks"]), rejected) == (["offer"], {"holders": [], "marks": {}})
+
+
+@since_0_8
+@pytest.mark.long
+@pytest.mark.timeout(480)
+@pytest.mark.skipif(sys.platform != "linux", reason="processes needs Linux")
+async def test_machine_with_several_processes_starts_with_its_locks_and_none_that_a_pause_rejected(expected, tmp_path):
+    known = expected["machine"]
+    with reserved_ports(), initialized(tmp_path / "machine", "--groups", "2") as (url, _):
+        assert await rows(url, known["key"], NAMES + PAUSED_NAMES) == known["rows"]
+
+
+@since_0_8
+@pytest.mark.long
+@pytest.mark.timeout(480)
+async def test_node_appends_to_its_trimmed_audit_file_without_repeating_a_record(expected, tmp_path):
+    file = tmp_path / expected["trimmed"]
+    before, dropped = audit_numbers(file)
+    with reserved_ports(), LocalCluster(data=tmp_path / "cluster") as cluster:
+        async with cluster.admin() as admin:
+            await admin.create_tenant("appended")
+        await until(lambda: "appended" in file.read_text(), 60)
+    assert dropped
+    assert audit_numbers(file) == ([*before, before[-1] + 1], dropped)
+
+
 async def assert_tokens_rise(url, expected):
     tokens = [holder[0] for name in NAMES for holder in expected["cluster"][name]["holders"]]
     async with holdfast.connect(url, expected["keys"]["shop"], timeout=60) as client, client.lock("early/past") as lock:
@@ -204,6 +243,16 @@ def test_sample_history_has_rows_in_every_table(expected, tmp_path):
     assert tables
     assert not empty
     assert all(expected["history"]["served"]["records"].values())
+
+
+@since_0_8
+def test_sample_history_has_downtimes_peak_rates_and_the_groups_of_losses(expected):
+    served = expected["history"]["served"]
+    bodies = {kind: [record["body"] for record in records] for kind, records in served["records"].items()}
+    assert {downtime["is_total"] for event in bodies["EVENT"] for downtime in event["downtimes"]} == {True, False}
+    assert all(loss["group"] for loss in bodies["LOSS"])
+    assert all(state["observation"]["serving_ms"] for state in bodies["CLUSTER_STATE"])
+    assert any(series["peak_rate"] for tiers in served["series"] for series in tiers)
 
 
 @since_0_7
