@@ -18,6 +18,8 @@ class CommandRunner(TyperCommand):
         end = args.index("--") if "--" in args else len(args)
         start = self._command_start(args[:end])
         if start < end and (end < len(args) or any(word.startswith("-") for word in args[start:end])):
+            # Report an unknown option first, because its value only looks like the start of the command.
+            self.make_parser(ctx).parse_args(args[:start])
             corrected = shlex.join([*ctx.command_path.split(), *args[:start], "--", *args[start:]])
             ctx.fail(f"write -- before the command, or holdfast parses its options as its own: {corrected}")
         return super().parse_args(ctx, args)
