@@ -65,6 +65,7 @@ def fetch_status(
             results.put(error)
 
     untried, in_flight = [(host, port, "") for host, port in address.endpoints], 0
+    failures: list[str] = []
     while True:
         if untried:
             threading.Thread(target=fetch, args=untried.pop(0), name="holdfast status", daemon=True).start()
@@ -76,8 +77,12 @@ def fetch_status(
                 return result
             if isinstance(result, list):
                 untried[:0] = result
-            elif not (isinstance(result, Unavailable) and (untried or in_flight)):
+            elif not isinstance(result, Unavailable) or not (untried or in_flight or failures):
                 raise result
+            else:
+                failures.append(str(result))
+                if not (untried or in_flight):
+                    raise Unavailable("; ".join(dict.fromkeys(failures)))
 
 
 def _resolve(host: str, port: int, timeout_s: float) -> list[_Target]:

@@ -148,6 +148,14 @@ async def test_admin_client_and_status_give_the_same_hints_as_the_sdk(
         fetch_status(parse_url(url), service.key, timeout_s=30)
 
 
+def test_status_reports_the_failure_of_each_router(service: Service) -> None:
+    (port,) = free_ports(1)
+    with pytest.raises(Unavailable) as caught:
+        fetch_status(f"holdfast://{service.with_tls},127.0.0.1:{port}", service.key, timeout_s=30)
+    assert "must start with holdfasts://" in str(caught.value)
+    assert f"127.0.0.1:{port}: Connection refused" in str(caught.value)
+
+
 async def test_tls_client_of_a_plaintext_router_gets_a_hint_about_the_url_scheme(service: Service) -> None:
     told = await refused(f"holdfasts://{service.without}", service.key, service.trust)
     assert "TLS: " in told
