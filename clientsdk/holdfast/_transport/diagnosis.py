@@ -19,11 +19,12 @@ _FOR_ANOTHER_HOST: Final = (62, 64)
 
 def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
     """Describe a connection that closed before the router sent anything."""
+    reason += " without a response (the router may be waiting for 'holdfast init' or for its nodes: see its log)"
     if tls is None:
         # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
-        return f"{reason} without a response (if the router uses TLS, the URL must start with holdfasts://)"
+        return f"{reason} (if the router uses TLS, the URL must start with holdfasts://)"
     return (
-        f"{reason} without a response (the router may require a client certificate that it trusts: {_fix(tls)}) "
+        f"{reason} (the router may require a client certificate that it trusts: {_fix(tls)}) "
         f"(if this is the port for gRPC: {SDK_PORT_ADVICE})"
     )
 

@@ -12,6 +12,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from holdfast import Unavailable
+from holdfast.cluster import fetch_status
 from holdfast_common.protocol.security.join_tokens import parse_join_token
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
@@ -101,6 +103,8 @@ def test_router_waits_for_init_and_is_admitted_only_with_its_certificate_and_a_v
     host.start("node", "run")
     wait_until(lambda: "waiting for 'holdfast init'" in host.get("/readyz")[1], "the router's reason", interval_s=0.1)
     assert [host.get(path)[0] for path in ("/healthz", "/readyz", "/v1/locks")] == [200, 503, 503]
+    with pytest.raises(Unavailable, match="may be waiting for 'holdfast init'"):
+        fetch_status(f"holdfasts://{host.sdk}", "hf_none", tls=host.trust)
     host.init("prod.json")
     wait_until(lambda: host.get("/readyz?whole=1")[0] == 200, "the router", interval_s=0.1)
 
