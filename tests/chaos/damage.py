@@ -66,7 +66,7 @@ def small_disk(at: Path) -> Iterator[None]:
 def fill(directory: Path) -> Path:
     """Fill the file system until 64 KiB remain, and return the path of the filler file."""
     ballast, deadline = directory / "ballast", time.monotonic() + FILL_TIMEOUT_S
-    with ballast.open("wb", buffering=0) as file:
+    with ballast.open("ab", buffering=0) as file:
         # The node keeps writing, so the free space shrinks between a look at it and the write.
         while (spare := shutil.disk_usage(directory).free - LEFT_BYTES) > 0:
             if time.monotonic() > deadline:

@@ -67,7 +67,10 @@ async def fill_disk(scene: Scene) -> None:
     with small_disk(directory):
         await scene.restart(node)
         ballast = await asyncio.to_thread(fill, directory)
-        code = await scene.failed(node)
+        async with asyncio.timeout(READY_S):
+            while (code := scene.cluster.failure(node)) is None:
+                # A node makes room by trimming its audit file and stopping its history.
+                await asyncio.gather(asyncio.to_thread(fill, directory), asyncio.sleep(0.1))
         if code != EXIT_DISK:
             raise FaultFailed(f"node {node} ended with code {code}, not {EXIT_DISK}, when its disk was full")
         ballast.unlink()

@@ -114,13 +114,6 @@ class Scene:
                 await asyncio.sleep(0.01)
         return code
 
-    async def failed(self, node: int) -> int:
-        """Wait until the node, or one process of its service, has exited by itself. Return the exit code."""
-        async with asyncio.timeout(READY_S):
-            while (code := self.cluster.failure(node)) is None:
-                await asyncio.sleep(0.01)
-        return code
-
     async def restart(self, *nodes: int) -> None:
         """Restart nodes that have exited, and wait until the cluster is ready."""
         for node in nodes:
