@@ -77,12 +77,12 @@ def fetch_status(
                 return result
             if isinstance(result, list):
                 untried[:0] = result
-            elif not isinstance(result, Unavailable) or not (untried or in_flight or failures):
+            elif not isinstance(result, Unavailable):
                 raise result
             else:
                 failures.append(str(result))
                 if not (untried or in_flight):
-                    raise Unavailable("; ".join(dict.fromkeys(failures)))
+                    raise Unavailable("; ".join(dict.fromkeys(failures))) from result
 
 
 def _resolve(host: str, port: int, timeout_s: float) -> list[_Target]:
