@@ -14,6 +14,7 @@ from holdfast.admin import Admin, connect
 from holdfast.errors import Conflict, HoldfastError
 from holdfast.fencing import TokenTooOld
 from holdfast_common.protocol.admin.cluster import ClusterInfo
+from holdfast_common.protocol.layout import meta_replicas
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME, KeyRole
 
 from .cluster import NODES, ChaosCluster
@@ -29,7 +30,6 @@ GROUPS: Final = (1, 2, 3, 4)
 PINNED_MAX: Final = 64
 """The most slots that may be left to move. The slots of the clients' busiest names are almost always pinned."""
 POOLS_MAX: Final = 4
-META_VOTERS_MAX: Final = 5
 GATES: Final = tuple(f"gate-{number}" for number in range(20))
 KILL_SHARE: Final = 0.5
 """The fraction of the changes of voters during which a node is killed."""
@@ -146,7 +146,7 @@ async def _complete(scene: Scene, nodes: list[int], replicas: int = NODES) -> No
     members = sorted(member for node in nodes for member in scene.cluster.members(node))
 
     def is_done(state: ClusterInfo) -> bool:
-        wanted = [NODES if len(members) < META_VOTERS_MAX else META_VOTERS_MAX] + [replicas] * (len(state.groups) - 1)
+        wanted = [meta_replicas(len(members))] + [replicas] * (len(state.groups) - 1)
         has_voters = [len(group.voters) for group in state.groups] == wanted
         has_nodes = sorted(node.node for node in state.nodes) == members
         return has_nodes and has_voters and not any(group.learners for group in state.groups)
