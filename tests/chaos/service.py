@@ -57,7 +57,7 @@ class Service(ServerProcess):
                 raise ServerFailed(self.name, code, f"failed with code {code}{self.log_tail()}")
             if time.monotonic() > deadline + CHILD_START_S:
                 raise ServerFailed(self.name, None, f"did not listen in time{self.log_tail()}")
-            time.sleep(0.02)
+            time.sleep(0.02)  # The children write to a file, which must be polled.
         return children[1]
 
     def signal(self, number: int) -> None:
@@ -75,7 +75,7 @@ class Service(ServerProcess):
             with suppress(psutil.NoSuchProcess):
                 while process.status() != psutil.STATUS_ZOMBIE:
                     assert time.monotonic() < deadline, f"{process.cmdline()} has outlived {self.name}"
-                    time.sleep(0.005)
+                    time.sleep(0.005)  # They are not children of this process, so it cannot wait for them.
 
     def _descendants(self) -> list[psutil.Process]:
         return psutil.Process(self.pid).children(recursive=True) if self.running() else []
