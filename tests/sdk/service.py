@@ -11,6 +11,7 @@ import ssl
 import time
 from collections.abc import Callable
 
+from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import (
     Event,
@@ -66,6 +67,7 @@ class Leader:
         self.watches = Watches(group, self.machine)
         self.asked: dict[tuple[Connection, int], WatchRequest] = {}
         self.term = 0
+        self.is_short_of_memory = False
         self.clock_ms = clock_ms
         self._office_ms = 0.0
         self.elect()
@@ -98,8 +100,10 @@ class Leader:
         return int(self.clock_ms() - self._office_ms)
 
     def apply(self, *frames: bytes) -> EntryResult:
-        entry = build_entry(self.term, self.elapsed_ms, frames)
-        return self.machine.apply(self.machine.applied_index + 1, self.term, entry)
+        pauses = [pause_request([TENANT])] if self.is_short_of_memory else []
+        entry = build_entry(self.term, self.elapsed_ms, [*pauses, *frames])
+        result = self.machine.apply(self.machine.applied_index + 1, self.term, entry)
+        return EntryResult(result.answers[1:], result.events) if pauses else result
 
     def allot(self, quota_share: QuotaShare) -> None:
         columns = OperationBatch(

@@ -184,7 +184,7 @@ class CoordinatingCall(Call):
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         round_trip_s = self._core.group_of(self._name).writes.round_trip_s
-        pause_ms = share_pause_ms(status, self._quota_retries, self._core.rng, round_trip_s)
+        pause_ms = share_pause_ms(status, self._quota_retries, self._core.rng, round_trip_s, detail)
         if pause_ms is not None and self._core.clock() + pause_ms < self._deadline_ms and not self._is_overtaken:
             self._quota_retries += 1
             self._retry_after(pause_ms)

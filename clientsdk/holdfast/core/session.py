@@ -364,7 +364,7 @@ class SessionPart(LockLease):
     def _on_open_refused(self, status: int, detail: Any) -> None:
         self.session.stop_counting(self)  # Another group's share may have room.
         core, round_trip_s = self.group.runtime, self.group.writes.round_trip_s
-        pause_ms = None if self._ending else share_pause_ms(status, self._quota_retries, core.rng, round_trip_s)
+        pause_ms = None if self._ending else share_pause_ms(status, self._quota_retries, core.rng, round_trip_s, detail)
         if pause_ms is not None:
             self._quota_retries += 1
             core.after(pause_ms, self._open_again)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.call import CoordinatingCall
 from holdfast.core.grant import State
 from holdfast.core.refusals import SHARE_PAUSES_MS, refusal
 from holdfast.errors import QuotaExceeded
-from holdfast_common.protocol.frames import Kind, QuotaShare, Status
+from holdfast_common.protocol.frames import MEMORY, Kind, MarkKind, Options, QuotaShare, Status
 from holdfast_common.protocol.tenants import Quotas
-from tests.sdk.service import TENANT
+from tests.sdk.service import TENANT, name_in
 from tests.sdk.world import Peer, Promise, World, held
 
 LONGEST_MS = sum(SHARE_PAUSES_MS) * 1.25
@@ -78,6 +79,33 @@ def test_ttl_and_metadata_limits_fail_without_retry(
     world.settle()
     assert isinstance(promise.error, QuotaExceeded)
     assert promise.error.limit == next(iter(limit.values()))
+
+
+@pytest.fixture
+def paused(world: World, peer: Peer) -> Peer:
+    """Return a client that has used group 1, which is now short of memory."""
+    held(peer.lock(name_in(1, "earlier")))
+    world.leaders[1].is_short_of_memory = True
+    return peer
+
+
+@pytest.mark.parametrize(("kind", "wait_ms"), [(Kind.ACQUIRE, 0), (Kind.ACQUIRE, 60_000), (Kind.OPEN, 0)])
+def test_acquire_of_a_paused_tenant_fails_without_retry(world: World, paused: Peer, kind: Kind, wait_ms: int) -> None:
+    before = asked(world, kind)
+    session = paused.session() if kind == Kind.OPEN else None
+    promise = paused.lock(name_in(1, "a"), wait_ms=wait_ms, session=session).acquire()
+    world.pass_time(2 * LONGEST_MS)
+    assert isinstance(promise.error, QuotaExceeded)
+    assert promise.error.which == MEMORY
+    assert asked(world, kind) - before == 1
+
+
+def test_offer_of_a_paused_tenant_fails_without_retry(world: World, paused: Peer) -> None:
+    promise = Promise()
+    CoordinatingCall(paused.core, promise, int(Kind.MARK), name_in(1, "q/a"), 0, Options(), lease=int(MarkKind.OFFER))
+    world.pass_time(2 * LONGEST_MS)
+    assert promise.result[0] == Status.QUOTA_HELD
+    assert asked(world, Kind.MARK) == 1
 
 
 def test_waiter_retries_if_the_quota_is_exceeded_when_its_turn_comes(world: World, peer: Peer, other: Peer) -> None:
