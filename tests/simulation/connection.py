@@ -185,6 +185,8 @@ class Half(asyncio.Transport):
             if path.repeats and path.chance.random() < path.repeats:
                 self._world.count("fault: write repeated")
                 self._fly(item.part(0))
+                if self._ending:  # A reset has cut off the first copy, and no byte may follow the cut.
+                    return
         self._fly(item)
 
     def _fly(self, item: Item) -> None:

@@ -40,6 +40,7 @@ SAVED = {
     "two-disks-lost-while-group-is-added": "no change destroys the majority of a group that is being added",
     "stream-beside-node-in-first-slow-sync": "a stream stays open on slow disks although an unrelated leader is silent",
     "sole-voter-commits-as-it-is-created": "replicas agree although a new one applies an entry in its first iteration",
+    "reset-in-repeated-write": "replicas agree although a reset cuts off the first copy of a repeated write",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
