@@ -160,19 +160,26 @@ class Service:
             self.ports.append(server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
-        for server in self._servers:
-            server.close()
+        await self._close(self._servers)
         for timer in self._timers.values():
             timer.cancel()
-        self.cut()
-        for server in self._servers:
-            await server.wait_closed()
 
     async def stop_router(self, number: int) -> None:
         """Close the listener of one router and all connections, so that clients move to the other routers."""
-        self._servers[number].close()
+        await self._close([self._servers[number]])
+
+    async def _close(self, servers: list[asyncio.Server]) -> None:
+        for listener in (each for server in servers for each in server.sockets):
+            asyncio.get_running_loop().remove_reader(listener)
         self.cut()
-        await self._servers[number].wait_closed()
+        # asyncio needs two iterations to open a connection that it has accepted, and leaks it if the server has closed.
+        for _ in range(2):
+            await asyncio.sleep(0)
+        for server in servers:
+            server.close()
+        self.cut()
+        for server in servers:
+            await server.wait_closed()
 
     @property
     def url(self) -> str:
