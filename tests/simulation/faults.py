@@ -367,7 +367,7 @@ class Nemesis:
                 return
 
     def _transfer(self, host: MultiRaftHost, replica: Replica, target: int, now: float) -> None:
-        if replica.leading and target in replica.peers:  # Both may have changed since.
+        if replica.leading and target in replica.peers and not host.halted:  # Each may have changed since.
             host.transfer(replica.group, target, now)
             self._world.count("state: leader transfer")
 
