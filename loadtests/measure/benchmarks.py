@@ -81,7 +81,7 @@ ON_REQUEST = {
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),
-    "machines": Benchmark(2, "loadtests.scale machines"),
+    "machines": Benchmark(6, "loadtests.scale machines --tls"),
     "floods": Benchmark(6, "loadtests.floods"),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
