@@ -386,8 +386,8 @@ class Run:
         self.tenants.calm_down()
         self._await_clients()
         if (missing := self.plan.operations_min - world.counts["operations"]) > 0:
-            # Each makes two calls at least.
-            self.applications[0].make_up((Step("hold", "name-0"),) * (missing // 2 + 1))
+            # A hold whose acquire is rejected makes only one call.
+            self.applications[0].make_up((Step("hold", "name-0"),) * missing)
             self._await_clients()
         if self.plan.changes:
             changes.check()
