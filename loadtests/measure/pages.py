@@ -75,12 +75,12 @@ def setup_text(results: Results) -> str:
         ["software", f"{machine.system}, Python {machine.python}"],
     ]
     table = Recorded("", 2, ["part", "description"], rows).markdown()
-    if results.current.keys() >= BENCHMARKS.keys():
+    others = ", ".join(f"`{name}`" for name in BENCHMARKS if name not in results.current)
+    if not others:
         return f"{table}\n\nAll benchmarks ran with this source on this machine."
-    names = ", ".join(f"`{name}`" for name in results.current)
     return (
-        f"{table}\n\nOnly these benchmarks ran with this source on this machine: {names}.\n"
-        "The others name their own release and machine. Do not compare results of different releases or machines."
+        f"{table}\n\nThe benchmarks ran with this source on this machine, except for {others}.\n"
+        "Each table names its commit and machine. Do not compare results of different releases or machines."
     )
 
 
