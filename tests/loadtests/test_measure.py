@@ -148,7 +148,9 @@ def test_results_of_another_source_or_machine_keep_their_own_label(change: dict[
     results, block = Results.load(path), "<!-- results: bench -->\n<!-- end -->"
     assert pages.page_with(block, results) == pages.page_with(block, saved)
     assert results.label("compare") == other.label
-    assert "this machine: `compare`." in pages.setup_text(results)
+    exceptions = pages.setup_text(results).partition("except for")[2]
+    assert "`bench`" in exceptions
+    assert "`compare`" not in exceptions
     assert runner.unmeasured(dict.fromkeys(("bench", "compare"), Benchmark(1, "command")), results) == ["bench"]
     assert results.continued_with(replace(other, source="third")).label("bench") == SETUP.label
 
