@@ -56,7 +56,7 @@ class Result:
 
     def _slow_reads(self) -> list[str]:
         return [
-            f"the router's CPU time during a read over {name} must be at most {limit:g} ms, got {cpu_ms:.0f}"
+            f"the router's CPU time during a read over {name} must be at most {limit:g} ms, got {cpu_ms:.1f}"
             for name, interface in INTERFACES.items()
             if (cpu_ms := self.read_cpu_ms(name)) > (limit := interface.read_cpu_ms_max)
         ]
