@@ -49,6 +49,7 @@ class Nemesis:
         """The node whose disk was corrupted. A run corrupts at most one disk, because replication cannot repair
         more."""
         self._retired: set[NodeMachine] = set()
+        self._besieged: set[str] = set()
         self._replacements = 0
         self.on_removed: Callable[[int], None] = lambda node: None
         """A hook that is called with the number of each node that has exited because it was removed."""
@@ -379,7 +380,11 @@ class Nemesis:
     def _cut_for(self, seconds: float, pairs: list[tuple[str, str]]) -> None:
         for source, target in pairs:
             self._world.network.cut(source, target)
-            self._after(seconds, self._world.network.mend, source, target)
+            self._after(seconds, self._mend, source, target)
+
+    def _mend(self, source: str, target: str) -> None:
+        if self._besieged.isdisjoint((source, target)):
+            self._world.network.mend(source, target)
 
     def _others(self, host: str) -> list[str]:
         return [machine.host for machine in (*self._nodes, *self._routers) if machine.host != host]
@@ -459,6 +464,13 @@ class Nemesis:
         client = self._application(fault).machine.host
         pairs = [pair for router in self._routers for pair in ((client, router.host), (router.host, client))]
         self._cut(pairs[:: 2 if fault.amount < 0.3 else 1], fault)
+
+    def besiege_client(self, fault: Fault) -> None:
+        """Cut a client off for the whole time, even if other cuts of its links end sooner."""
+        client = self._application(fault).machine.host
+        self._besieged.add(client)
+        self._after(fault.seconds, self._besieged.remove, client)
+        self.cut_client(fault)
 
     def slow(self, fault: Fault) -> None:
         for pair in self._some_pair(fault):

@@ -58,8 +58,6 @@ class Step:
     """The names of a recipe or a session. A session without them derives its names from ``name`` and ``number``."""
     patience: float | None = None
     """The time after which the step is cancelled."""
-    until: float | None = None
-    """The time at which an SDK's step stops holding, even if its locks were granted too late for the whole ``hold``."""
 
     @property
     def session_names(self) -> list[str]:
@@ -543,11 +541,9 @@ def _of_agent(chance: random.Random, workers: tuple[tuple[Step, ...], ...]) -> t
 
 def _with_siege(plan: Plan) -> Plan:
     besieged, *others = plan.clients
-    session = Step("session", "name-0", ttl=3600.0, hold=SIEGE_S + 5.0, until=SIEGE_S + 10.0)
+    session = Step("session", "name-0", ttl=3600.0, hold=SIEGE_S + 5.0)
     workers = ((session, *besieged.workers[0]), *besieged.workers[1:])
-    # The end of another cut of this client would end the siege, and leave its program asleep on what was stolen.
-    drawn = (replace(fault, first=1) if fault.what == "cut_client" else fault for fault in plan.faults)
-    faults = (*drawn, Fault(1.5, "cut_client", seconds=SIEGE_S, amount=1.0))
+    faults = (*plan.faults, Fault(1.5, "besiege_client", seconds=SIEGE_S, amount=1.0))
     return replace(plan, clients=(replace(besieged, workers=workers), *others), faults=faults, listed_max=1)
 
 

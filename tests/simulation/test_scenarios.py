@@ -36,6 +36,12 @@ def test_disconnected_holder_is_notified_of_loss() -> None:
     _check(_plan(holder, faults=(Fault(1.3, "cut_client", seconds=1.5, amount=1.0),)), "loss reported")
 
 
+def test_siege_outlasts_a_shorter_cut_of_the_same_client() -> None:
+    holder = _client(Step("hold", "a", ttl=1.0, hold=2.0, think=START_S, number=1), sdk=True)
+    cuts = (Fault(1.3, "besiege_client", seconds=2.0, amount=1.0), Fault(1.31, "cut_client", seconds=0.01, amount=1.0))
+    _check(_plan(holder, faults=cuts, seconds=4.0), "loss reported")
+
+
 def test_holder_is_notified_of_loss_after_agent_is_killed() -> None:
     step = Step("kill_agent", "a", ttl=0.3, hold=0.5, think=START_S, flag=True, number=2)
     _check(_plan(Client(False, ((step,),), agent=True)), "loss reported", "an agent was silent until the deadline")

@@ -209,8 +209,7 @@ class SdkWorker:
 
     async def _stay(self, step: Step) -> None:
         with must_keep(self._application, self._watch.asks_in(step, self._what), step):
-            hold_s = step.hold if step.until is None else min(step.hold, step.until - self._watch.world.now)
-            await asyncio.sleep(0 if self._application.hurry else hold_s)
+            await asyncio.sleep(0 if self._application.hurry else step.hold)
 
     async def _release(self, lock: holdfast.Lock) -> None:
         options = lock._hold.options
