@@ -50,6 +50,7 @@ class Network:
         self.forwarded: dict[tuple[str, int], tuple[str, int]] = {}
         """The node's own host and port behind each address of a shared machine. Each node thus has its own links."""
         self._paths: dict[tuple[str, str], Path] = {}
+        self._cut_causes: dict[tuple[str, str], set[object]] = {}
         self._halves: dict[Half, None] = {}
         self._unheard: dict[Half, None] = {}
         self._port = 40_000
@@ -152,12 +153,15 @@ class Network:
             return True
         return any(path.cut or path.slow_s or path.loss for path in self._paths.values())
 
-    def cut(self, source: str, target: str) -> None:
+    def cut(self, source: str, target: str, cause: object = None) -> None:
+        self._cut_causes.setdefault((source, target), set()).add(cause)
         self.path(source, target).cut = True
 
-    def mend(self, source: str, target: str) -> None:
-        path = self.path(source, target)
-        if path.cut:
+    def mend(self, source: str, target: str, cause: object = None) -> None:
+        """End the cut with this cause, if it still lasts. The path works again when it has no other cut."""
+        path, causes = self.path(source, target), self._cut_causes.get((source, target), set())
+        causes.discard(cause)
+        if path.cut and not causes:
             path.cut = False
             for half in list(self._halves):
                 if half.path is path:
@@ -172,6 +176,7 @@ class Network:
     def calm(self) -> None:
         """Restore all paths and remove their distance, so that data arrives promptly and exactly once."""
         self.place(NEAR)
+        self._cut_causes.clear()
         for (source, target), path in self._paths.items():
             self.mend(source, target)
             path.slow_s = path.loss = path.repeats = 0.0
