@@ -4,6 +4,7 @@ changes."""
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
@@ -14,7 +15,7 @@ from holdfast._client.decorators import locked_function
 from holdfast._client.ownership import CallPath, LossEvent, ThreadOwnership
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.arguments import Seconds, wait_ms_of_call
-from holdfast._util.blocks import detect_skipped_exit, watch_block
+from holdfast._util.blocks import WithBlock, detect_skipped_exit, watch_block
 from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import process_mutex
 from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
@@ -474,7 +475,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
                 entered = handle.in_block = True
             if block is not None:
-                block.clean_up = handle._end_interrupted_block
+                block.clean_up = partial(handle._end_skipped_block, weakref.ref(block))
             handle._note_block_start(block)
             if handle._hold.state is IDLE or not handle._remaining_s():
                 is_unsettled = handle._is_grant_unsettled(thread)
@@ -486,6 +487,8 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
                     handle._acquire_with_fallback(None, transport)
         except BaseException:
             if entered:
+                # An interrupted statement also releases a grant that it was entering. Reserve the handle until then.
+                is_acquiring = handle._is_acquiring = is_acquiring or block is not None
                 handle._block, handle.in_block = None, False
             if is_acquiring:
                 self._cancel_or_release_handle(handle)
@@ -505,14 +508,20 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
             loss_error = (self._transport.run if is_fast_path else handle._run)(handle.exit_block())
         except BaseException:
             handle = self._exiting_handle() if handle is None else handle
-            if not handle._is_reused_since(snapshot):
-                handle._end_interrupted_block()
+            with self._handles_mutex:
+                if not handle._is_reused_since(snapshot):
+                    handle._end_interrupted_block()
             raise
         if self._other_handles is not None or self._table_ref is not None:
             with self._handles_mutex:
                 self._prune_handles(handle)
         if loss_error is not None and error is None:
             raise loss_error
+
+    def _end_skipped_block(self, block_ref: weakref.ref[WithBlock]) -> None:
+        """Clean up after a ``with`` statement, unless its block has ended: another thread may have this object now."""
+        if self._block is block_ref():
+            self._end_interrupted_block()
 
     def _end_interrupted_block(self) -> None:
         """Release this object's grant without waiting, because its block has ended without completing

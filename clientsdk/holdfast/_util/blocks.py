@@ -14,6 +14,9 @@ reports when that callable is dropped::
             self._block = None  # from here on this method cleans up
             ...
 
+A traceback or another thread may keep the block alive after the manager has dropped it, and the cleanup then runs even
+after ``__exit__``. So a manager that can be entered again must check in its cleanup that the block is still current.
+
 Only ``with`` statements are watched. ``ExitStack`` and programs that call the methods themselves may drop a reference
 to ``__exit__`` while they still rely on the block.
 """
@@ -37,7 +40,7 @@ _thread_state: Final = threading.local()
 class WithBlock(weakref.ref["partial[object]"]):
     """One execution of a ``with`` statement. It is watched for as long as the context manager keeps this object."""
 
-    __slots__ = ("clean_up", "frame_id")
+    __slots__ = ("__weakref__", "clean_up", "frame_id")
 
     clean_up: Callable[[], object]
     """The cleanup function. It is unset until ``__enter__`` has something to clean up."""
