@@ -272,6 +272,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
             with self._handles_mutex:
                 handle = self._handle_to_acquire(path)
                 handle._is_acquiring = True
+                handle._note_change()  # a reader without the mutex may have filed the new handle as unused
             handle._acquire_with_fallback(wait_ms, transport)
         except BaseException as error:
             if handle is None:
@@ -474,6 +475,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
                     )
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
                 entered = handle.in_block = True
+                handle._note_change()
             if block is not None:
                 block.clean_up = partial(handle._end_skipped_block, weakref.ref(block))
             handle._note_block_start(block)
