@@ -24,6 +24,7 @@ from holdfast._transport.threaded.call import BlockingCall
 from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import after_fork_in_child, notice_fork
 from holdfast._util.process_id import current_fork_marker
+from holdfast._util.tables import members_of
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.backend import Backend, BackendHold
 from holdfast.errors import HoldfastError
@@ -273,7 +274,7 @@ def _after_fork() -> None:
 @at_exit
 def _release_at_exit() -> None:
     until_ms = boottime_ms() + EXIT_TIMEOUT_MS
-    for client in list(_all_clients):
+    for client in members_of(_all_clients):
         if boottime_ms() < until_ms:
             try:
                 client.release_at_exit()

@@ -12,10 +12,10 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any, Final, cast
 
 from holdfast._steps.parallel import Attempt
+from holdfast._util.tables import first_keys
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.client import ClientCore
@@ -48,7 +48,7 @@ class _Snapshot:
     def update(self, table: dict[Any, Any], holds_at: Callable[[Any, Any], Iterable[object]]) -> None:
         """Add the holds at the end of ``table``, back to one that is already known."""
         count = NEWEST_HOLDS
-        while len(keys := list(islice(reversed(table), count))) == count and (id(table), keys[-1]) not in self._seen:
+        while len(keys := first_keys(table, count, reversed)) == count and (id(table), keys[-1]) not in self._seen:
             count *= 4
         for key in reversed(keys):
             for hold in () if (entry := table.get(key)) is None else holds_at(entry, key):
@@ -141,7 +141,7 @@ def likely_tokens(core: Core, name: str, owner: object) -> list[int]:
     else:
         for group in core.groups.copy().values():
             snapshot.update(group.leases_by_token, lambda lease, token: lease.holds_of(token))
-    return list(reversed(snapshot.tokens.get((id(owner), name), {})))
+    return list(snapshot.tokens.get((id(owner), name), ()))[::-1]
 
 
 def _holds_in(core: Core) -> Iterator[AnyHold]:

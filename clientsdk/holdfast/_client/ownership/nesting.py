@@ -14,6 +14,7 @@ from holdfast._util.blocks import WithBlock
 from holdfast._util.index import Index
 from holdfast._util.introspection import get_frame
 from holdfast._util.process_id import current_fork_marker
+from holdfast._util.tables import first_keys
 from holdfast.errors import LockLost, NotHeld
 from holdfast_common.protocol.frames import Reason
 
@@ -55,8 +56,6 @@ class NestedAcquire:
 
 
 _Entry = tuple[NestedAcquire, ReentrantGrant]
-_ANY: Final = "any"
-"""The key under which a lock object files all its acquires."""
 
 _grants: Final[weakref.WeakValueDictionary[Hashable, ReentrantGrant]] = weakref.WeakValueDictionary()
 """The grants by client, name and hash of the owner. A reference to a task could keep a dropped lock alive."""
@@ -108,14 +107,14 @@ class NestedOwnership(SharedLockObject[Any]):
         acquire.generator_id = generator_id(frame.f_back or frame)  # A raw thread may have no other frame.
 
     def _file(self, acquire: NestedAcquire, grant: ReentrantGrant) -> None:
-        keys: list[Hashable] = [_ANY, *map(hash, self._possible_owners(grant))]
+        keys: list[Hashable] = [*map(hash, self._possible_owners(grant))]
         self._index.file(acquire, [*keys, ("generator", acquire.generator_id)] if acquire.generator_id else keys)
 
     # Finding the caller's acquire.
 
     def _find_own_grant(self) -> ReentrantGrant | None:
         """Return the grant of the caller's latest acquire, or else of the latest acquire of any owner."""
-        acquires = self._own_acquires() or self._entries(self._index.newest(_ANY, 1))
+        acquires = self._own_acquires() or self._entries(first_keys(self._acquires, 1, reversed))
         return acquires[-1][1] if acquires else None
 
     def _acquire_to_release(self) -> _Entry:

@@ -21,6 +21,7 @@ from holdfast._transport.after_exit import release_after_exit
 from holdfast._transport.base import Transport, all_transports
 from holdfast._transport.exit_handlers import skip_exit_handlers_if
 from holdfast._util.clock import boottime_ms
+from holdfast._util.tables import members_of
 from holdfast._util.working_threads import queued_jobs, working_threads
 from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
@@ -152,7 +153,7 @@ def _postpone_releases() -> bool:
     """Release after the exit if daemon threads could still work during the exit handlers. Return True if so."""
     if not ((_leader_state().got_sigterm or _leader_holds()) and working_threads()):
         return False
-    for transport in list(all_transports):
+    for transport in members_of(all_transports):
         if transport.releases_at_exit:
             release_after_exit(transport, only_renewed=True)
     return True

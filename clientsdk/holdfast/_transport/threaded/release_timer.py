@@ -21,6 +21,7 @@ from holdfast._transport.base import CLOSE_POLL_S, CLOSE_TIMEOUT_S
 from holdfast._transport.exit_handlers import at_exit
 from holdfast._transport.threads import start_thread
 from holdfast._util.fork import after_fork_in_child, before_fork, delaying_forks
+from holdfast._util.tables import members_of
 from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.grant import LazyRelease
@@ -228,13 +229,13 @@ def rescue_releases(core: ClientCore, new_transport: Callable[[], SpareTransport
 @at_exit
 def _wait_for_rescuers() -> None:
     """Wait for the threads that send the unfinished lazy releases of interrupted clients."""
-    for thread in list(_rescuers):
+    for thread in members_of(_rescuers):
         thread.join(CLOSE_TIMEOUT_S)
 
 
 def _before_fork() -> None:
     """Finish all lazy releases, because a program that becomes a daemon ends the parent without exit handlers."""
-    for timer in list(_timers):
+    for timer in members_of(_timers):
         timer.finish_releases()
     _wait_for_rescuers()
 

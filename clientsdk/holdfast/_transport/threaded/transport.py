@@ -21,7 +21,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from itertools import islice
 from math import inf
 from random import Random
 from typing import Any, Final, TypeVar
@@ -48,6 +47,7 @@ from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.interruptible import STEP_S
 from holdfast._util.process_id import current_fork_marker
+from holdfast._util.tables import first_keys
 from holdfast.core.runtime import complete
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast_common.protocol.frames import DECODE_ERRORS
@@ -239,7 +239,7 @@ class BlockingTransport(Transport):
             self._listener_thread = 0
         if not self._listener_thread:
             if self._sleeping_calls:
-                for other in list(islice(self._sleeping_calls, 1)):
+                for other in first_keys(self._sleeping_calls, 1):
                     other.wake()
             elif self._is_keeper_idle or self._keeper_calls:
                 send_wakeup(self._keeper_wakeup)
@@ -340,7 +340,7 @@ class BlockingTransport(Transport):
         """
         if self._listening_call is not None and self._listening_call.is_done:
             self._listening_call = None
-            for other in list(islice(self._sleeping_calls, SUCCESSORS_MAX)):
+            for other in first_keys(self._sleeping_calls, SUCCESSORS_MAX) if self._sleeping_calls else ():
                 if not other.is_done:
                     self._listening_call = other
                     break

@@ -1,0 +1,24 @@
+"""Reads tables that other threads may be changing, without a mutex."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Any, TypeVar
+from weakref import WeakSet
+
+T = TypeVar("T")
+
+
+def first_keys(table: dict[T, Any], count: int, order: Callable[[Any], Iterator[T]] = iter) -> list[T]:
+    """Return up to ``count`` keys without copying the others. ``order`` is ``iter`` or ``reversed``."""
+    # Threads can switch between two calls. With the lazy ``map``, ``list`` both creates and consumes the iterator.
+    return list(islice(chain.from_iterable(map(order, (table,))), count))
+
+
+def members_of(table: WeakSet[T]) -> list[T]:
+    """Return the members of a weak set. It iterates in Python code, so even its ``copy`` can fail."""
+    while True:
+        with suppress(RuntimeError):  # Another thread has added a member.
+            return list(table)
