@@ -127,6 +127,7 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         self._owner = self._call_path = self._other_handles = self._table_ref = self._blocking_handle = None
         self._unreleased_losses = self._is_release_counted = self._loss_raised_to = None
         self.is_preacquired = self.in_block = self._awaits_release = self._is_lazy = False
+        self._attempts = {}
         self._is_acquiring = False
         """Whether a task or thread is inside an acquire of this object.
 
@@ -314,9 +315,12 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
 
     @property
     def held(self) -> bool:
-        """Whether the lock is held and its lease is valid at this moment. This uses the local clock, not the
-        service."""
-        return self._caller_handle()._remaining_s() > 0.0
+        """Whether the lock is held and its lease is valid at this moment. This uses the local clock, not the service.
+
+        Another caller's grant does not count for a task or thread whose latest acquire on this object has failed.
+        """
+        handle = self._caller_handle()
+        return handle._remaining_s() > 0.0 and not (self._attempts and self._is_denied(handle, self._caller()))
 
     def remaining(self) -> float:
         """Return how long the lease stays valid without a renewal.

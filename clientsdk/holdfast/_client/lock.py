@@ -54,6 +54,9 @@ class Lock(TaskOwnership, BaseLock[_Task]):
     Tasks can share one lock object. Each waits for its turn, and the object's properties describe the calling task's
     own grant. The call that has acquired the lock can enter ``async with`` without a new request. To let another task
     do so, give it the result of :meth:`hand_over`.
+
+    A task without a grant sees, and may release, another task's grant. But if its own latest acquire has failed,
+    :attr:`held` and :meth:`owned` are false.
     """
 
     __slots__ = ("_awaiter_cancel_count", "_cancel_count", "_cancelled_by_loss", "_client")
@@ -337,16 +340,22 @@ class Lock(TaskOwnership, BaseLock[_Task]):
         """
         return await self._caller_handle()._query_locked()
 
-    async def owned(self) -> bool:
+    @mark_as_coroutine_function
+    def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
 
         Returns:
-            Whether the caller's grant is still valid.
+            Whether the caller's grant is still valid. For a caller without a grant, the result is false if its latest
+                acquire on this object has failed, and otherwise describes any current grant of this object.
 
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        return await self._caller_handle()._query_owned()
+        return self._owned(self._caller())  # Like ``acquire``, this must see its caller before shield moves it.
+
+    async def _owned(self, caller: _Task | None) -> bool:
+        handle = self._caller_handle()
+        return not self._is_denied(handle, caller) and await handle._query_owned()
 
     def __call__(self, work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         """Decorate a coroutine function, so that each call of it runs under the lock.
@@ -367,6 +376,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
     __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
+        self._note_attempt(self._caller())
         if not self._hold.core.ready:
             self._follow_restart()
             await self._prepare_transport()
@@ -382,6 +392,7 @@ class Lock(TaskOwnership, BaseLock[_Task]):
             if not handle._is_valid:
                 await (handle._confirm_grant() if handle._is_grant_unsettled(task) else handle.run_acquire())
             has_grant = True
+            self._note_success(task)
             handle._start_block(task, handle._note_block_start(task))
         except BaseException:
             handle._block_task, handle.in_block = None, False

@@ -27,6 +27,7 @@ class ReentrantLock(TaskNesting, Nesting, Lock):
             if not await lock._acquire(call, blocking, wait):
                 return False
             self._record_grant(acquire, lock, owner)
+        self._note_success(None if call is None else call.task)
         return True if returns_bool else self
 
     async def release(self) -> None:
@@ -40,6 +41,7 @@ class ReentrantLock(TaskNesting, Nesting, Lock):
     async def __aenter__(self) -> Self:
         task, acquire = asyncio.current_task(), NestedAcquire(self._callbacks, True)
         self._identify_block(acquire)
+        self._note_attempt(task)
         if (grant := self._adopt(acquire, task)) is not None:
             await self._confirm_adopted(acquire, grant)
         grant = grant or self._nest(acquire, task)
@@ -50,6 +52,7 @@ class ReentrantLock(TaskNesting, Nesting, Lock):
             self._give_to_block(grant, task)
             grant.lock.in_block = True
             grant.lock._start_block(task, grant.lock._note_block_start(task))
+        self._note_success(task)
         return self
 
     async def __aexit__(

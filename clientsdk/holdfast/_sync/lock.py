@@ -41,6 +41,9 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
     Threads can share one lock object. Each waits for its turn, and the object's properties describe the calling
     thread's own grant. The call that has acquired the lock can enter ``with`` without a new request. To let another
     thread do so, give it the result of :meth:`hand_over`.
+
+    A thread without a grant sees, and may release, another thread's grant. But if its own latest acquire has failed,
+    :attr:`held` and :meth:`owned` are false.
     """
 
     _public_module = "holdfast.sync"
@@ -253,6 +256,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
         """
         if unknown:
             raise keyword_error(self.acquire, unknown)
+        self._note_attempt()
         path = self._identify_call()
         if blocking is None and timeout is None:
             return self._acquire(None, path)
@@ -274,6 +278,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
                 handle._is_acquiring = True
                 handle._note_change()  # a reader without the mutex may have filed the new handle as unused
             handle._acquire_with_fallback(wait_ms, transport)
+            self._note_success()
         except BaseException as error:
             if handle is None:
                 raise  # this object itself may be in use by another thread
@@ -433,13 +438,17 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
         """Ask the service whether the caller still holds the lock. :attr:`held` checks this without a request.
 
         Returns:
-            Whether the caller's grant is still valid.
+            Whether the caller's grant is still valid. For a caller without a grant, the result is false if its latest
+                acquire on this object has failed, and otherwise describes any current grant of this object.
 
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        handle = self._caller_handle()
-        return handle._run(handle._query_owned())
+        handle, thread = self._caller_handle(), self._caller()
+        if self._is_denied(handle, thread):
+            return False
+        # Check again, because another thread may have taken over the idle handle meanwhile.
+        return handle._run(handle._query_owned()) and not self._is_denied(handle, thread)
 
     # Blocks.
 
@@ -461,6 +470,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
 
     def __enter__(self) -> Self:
         block = watch_block(self)  # first, because other greenlets may run during the next steps
+        self._note_attempt()
         transport = self._process.transport
         if self._transport is not transport:
             self._follow_transport()
@@ -487,6 +497,7 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
                     handle._is_acquiring = False
                 else:
                     handle._acquire_with_fallback(None, transport)
+            self._note_success()
         except BaseException:
             if entered:
                 # An interrupted statement also releases a grant that it was entering. Reserve the handle until then.

@@ -37,11 +37,12 @@ class ReentrantLock(ThreadNesting, Nesting, Lock):
                 self._give_to_caller(lock)
                 lock.in_block = acquire.is_block
                 self._record_grant(acquire, lock._acquire(wait_ms, path), owner)
-                return
-            self._give_to_caller(grant.lock)
-            grant.lock.in_block = grant.has_block
-            if self._callbacks:
-                grant.lock._transport.watch_losses()
+            else:
+                self._give_to_caller(grant.lock)
+                grant.lock.in_block = grant.has_block
+                if self._callbacks:
+                    grant.lock._transport.watch_losses()
+            self._note_success()
         except BaseException:
             if acquire in self._acquires:
                 self._end_interrupted_acquire(acquire, self._acquires[acquire])
@@ -69,6 +70,7 @@ class ReentrantLock(ThreadNesting, Nesting, Lock):
     def __enter__(self) -> Self:
         acquire = NestedAcquire(self._callbacks, True, statement=watch_block(self))
         self._identify_block(acquire)
+        self._note_attempt()
         if acquire.statement is not None:
             acquire.statement.clean_up = partial(self._end_statement, acquire)
         self._acquire_or_nest(acquire, None, None)

@@ -26,6 +26,9 @@ any other call     ``_find_own_handle``                           ``_note_loss_r
 lost or dropped    ``_body_task``, ``_relying_owner``             ``_note_change``
 ================== ============================================== =============================================
 
+Every acquire and block also reports ``_note_attempt`` and then ``_note_success``. From these, ``_is_denied`` decides
+whether ``held`` and ``owned()`` must ignore another caller's grant.
+
 Only tasks need the reports of an acquire, ``_note_block_owner`` and ``_body_task``. An uncontended lock skips the calls
 that would do nothing: it has no ``_other_handles``, ``_table_ref`` or ``_unreleased_losses``.
 

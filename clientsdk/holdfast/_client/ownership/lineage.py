@@ -105,6 +105,10 @@ class AcquireCall:
         """Return whether ``task`` has made this call or descends from it."""
         return task is self.task or self.has_spawned(task)
 
+    def is_for(self, task: Task) -> bool:
+        """Return whether ``task`` has made this call, or has awaited the calling task, which has ended."""
+        return task is self.task or (self.task.done() and any(ref() is task for ref, _ in self._family.awaiters))
+
     def tasks_given_lock(self, locks: Collection[object]) -> list[Task]:
         """Return the running tasks that were started after this call and were given the lock or may release it."""
         return [

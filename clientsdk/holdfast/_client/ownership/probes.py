@@ -227,6 +227,11 @@ def find_wait_for_callers(task: Task | None) -> tuple[tuple[Task, Context], ...]
     return ()
 
 
+def with_wait_for_callers(task: Task | None) -> list[Task]:
+    """Return the task and those for which Python 3.11's ``wait_for`` runs it. In later versions they are one task."""
+    return [] if task is None else [task, *dict(find_wait_for_callers(task))]
+
+
 def direct_awaiter(future: asyncio.Future[Any] | None) -> Task | None:
     """Find the task that awaits ``future``, directly or with ``wait_for``."""
     for callback, _ in getattr(future, "_callbacks", None) or ():

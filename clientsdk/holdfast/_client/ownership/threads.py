@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Hashable
 from typing import Self
 
@@ -35,6 +36,17 @@ class ThreadOwnership(SharedLockObject[threading.Thread]):
         """Describe the program's call of ``acquire()``."""
         frame = get_frame(1)
         return call_path(frame.f_back or frame)  # A raw thread may have no other frame.
+
+    def _note_attempt(self) -> None:
+        self._attempts[weakref.ref(threading.current_thread(), self._attempts.pop)] = current_pool_job()
+
+    def _note_success(self) -> None:
+        self._attempts.pop(weakref.ref(threading.current_thread()), None)
+
+    def _is_denied(self, handle: Self, caller: threading.Thread | None) -> bool:
+        if caller is None or not self._attempts or handle._belongs_to_caller(caller):
+            return False
+        return self._attempts.get(weakref.ref(caller), False) == current_pool_job()
 
     def _handle_to_acquire(self, path: CallPath | None) -> Self:
         """Return the lock object through which the call at ``path`` acquires. The caller holds the mutex."""

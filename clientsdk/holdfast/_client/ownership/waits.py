@@ -11,7 +11,7 @@ from holdfast._client.signals import Signal
 from holdfast._util.interruptible import InterruptibleEvent
 from holdfast_common.protocol.frames import Reason
 
-from .probes import Task, awaiters, current_pool_job, find_wait_for_callers, has_returned
+from .probes import Task, awaiters, current_pool_job, has_returned, with_wait_for_callers
 
 
 class LossSignal(Signal[Reason]):
@@ -44,7 +44,7 @@ class LossSignal(Signal[Reason]):
         """
         return any(
             each in self._helpers and all(has_returned(helper, [self.value]) for helper in self._helpers[each])
-            for each in _with_wait_for_callers(task)
+            for each in with_wait_for_callers(task)
         )
 
     def __await__(self) -> Generator[object, None, Reason]:
@@ -54,18 +54,13 @@ class LossSignal(Signal[Reason]):
         return reason
 
     def _note_waiter(self, task: Task, helpers: tuple[Task, ...]) -> None:
-        callers = _with_wait_for_callers(task)
+        callers = with_wait_for_callers(task)
         for each in callers:
             if self._helpers.get(each) != ():
                 self._helpers[each] = helpers
         if not any(each in self._readers for each in callers) and task not in helpers:
             for awaiter in awaiters(callers[-1]):
                 self._note_waiter(awaiter, (*helpers, callers[-1]))
-
-
-def _with_wait_for_callers(task: Task) -> list[Task]:
-    """Return the task and those for which Python 3.11's ``wait_for`` runs it. In later versions they are one task."""
-    return [task, *(caller for caller, _ in find_wait_for_callers(task))]
 
 
 class LossEvent(InterruptibleEvent):
