@@ -450,11 +450,11 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
             hold.check_expiry()
             if hold.state is LOST:
                 self.release_if_lost()
-            elif hold.state is RELEASING:
-                # The caller has stopped waiting for its release, which continues in the old hold.
-                hold = self._hold = self._new_idle_hold()
-            elif self._hold.state is not IDLE:  # an agent may just have reported that it was released
+            elif hold.state not in (IDLE, RELEASING):  # an agent may just have reported that it was released
                 raise AlreadyHeld(f"the lock object for {hold.name!r} is in use: create another with client.lock()")
+        if hold.token:
+            # The old hold may still be releasing its grant, or another thread may be about to report its loss.
+            hold = self._hold = self._new_idle_hold()
         if self._lost_signal is not None:
             self._reset_lost_signal()
         self._id_release_waiter = self._loss_raised_to = None
@@ -519,7 +519,8 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
 
     def _new_idle_hold(self) -> BackendHold:
         old = self._hold
-        return self._transport.hold(old.core, old.name, old.ttl_ms, old.wait_ms, old.options, old.session, old.renews)
+        new_hold: Callable[..., BackendHold] = type(old)
+        return new_hold(old.core, old.name, old.ttl_ms, old.wait_ms, old.options, old.session, old.renews)
 
     def clear_steal_options(self) -> None:
         """Turn a lock that was just stolen into an ordinary held lock, whose later acquires wait for their turn.
@@ -670,7 +671,9 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         :meta private:
         """
         hold = self._hold
-        self._awaits_release = True
+        is_current = self._has_ended_for(hold, reason)
+        if is_current and hold is self._hold and (hold.state is not IDLE or hold.session is not None):
+            self._awaits_release = True
         self._note_change()
         if self._transport.reporter is not None:
             # The locks of a session that its owner ends are released, not lost.
@@ -678,6 +681,9 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         if reason != Reason.RELEASED:
             description = f"{reason.name}{f' ({text})' if text else ''}"
             self._transport.log(logging.WARNING, "lost lock %r: %s", hold.name, description)
+        if not is_current:
+            self._notify_loss(reason)
+            return
         if hold.state is RELEASING:
             # It was released by its LockID through this client. A block ends as if it had released the lock itself.
             self._id_release_waiter = hold.release_waiter
@@ -686,10 +692,16 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         if reason == Reason.RELEASED and self.in_block and not hold.core.closing:
             hold.loss = (int(Reason.FORCED), "another client released it while a block was running under it")
         self._notify_loss(reason)
-        if reason == Reason.RELEASED and not self.in_block and not hold.core.closing:
+        if reason == Reason.RELEASED and hold is self._hold and not self.in_block and not hold.core.closing:
             # Confirm the release at once: another client is waiting for that, and no block runs under the lock.
             self.release_if_lost()
         self._interrupt_block()
+
+    @staticmethod
+    def _has_ended_for(hold: BackendHold, reason: Reason) -> bool:
+        """Return whether a reported loss is that of ``hold``. Through an agent, the report can overlap the next
+        acquire."""
+        return isinstance(hold, Hold) or bool(hold.reason) or (hold.state is RELEASING and reason == Reason.RELEASED)
 
     def hold_released(self) -> None:
         """Handle the client's release or handover of the lock at program exit.

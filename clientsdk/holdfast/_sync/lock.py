@@ -211,10 +211,11 @@ class Lock(ThreadOwnership, BaseLock[threading.Thread]):
 
     def _notify_loss(self, reason: Reason) -> None:
         if self._lost_signal is not None or self._callbacks:
-            callbacks = list(self._callbacks or ())
-            self._transport.notify(partial(self._deliver_loss, self._hold.token, callbacks), reason)
+            hold, callbacks = self._hold, list(self._callbacks or ())
+            token = hold.token if self._has_ended_for(hold, reason) else None
+            self._transport.notify(partial(self._deliver_loss, token, callbacks), reason)
 
-    def _deliver_loss(self, token: int, callbacks: list[LostCallback], reason: Reason) -> None:
+    def _deliver_loss(self, token: int | None, callbacks: list[LostCallback], reason: Reason) -> None:
         with self._handles_mutex:
             if self._lost_signal is not None and self._hold.token == token:  # else the lock has been acquired again
                 self._lost_signal.set_lost()
