@@ -29,7 +29,7 @@ class Lock(lock.Lock):
         hold, transport = self._hold, self._transport
         if hold.state is not IDLE:
             hold.check_expiry()
-            self.release_if_lost()
+            self._forget_if_lost()
             if hold.state not in (IDLE, RELEASING):
                 return BaseLock.run_acquire(self, wait_ms)  # This raises AlreadyHeld.
         if (

@@ -15,9 +15,10 @@ its reason until the next acquire. The step that releases depends on the occasio
 
 - ``release_or_raise`` implements ``release()``. It raises ``LockLost`` or ``NotHeld`` if the lock is not held.
 - ``exit_block`` ends a ``with`` block. It returns a loss instead of raising it.
-- ``_confirm_grant`` begins a block that is meant for an existing grant. It releases a lost one and raises the loss.
-- ``release_if_lost`` releases only a lost grant, without waiting. The steps above and ``run_acquire`` call it.
-- ``cancel_or_release`` cleans up after a caller that was interrupted or has ended, without waiting.
+- ``_confirm_grant`` begins a block that is meant for an existing grant. It gives up a lost one and raises the loss.
+- ``release_if_lost`` releases only a lost grant, without waiting. The first two steps call it.
+- ``cancel_or_release`` cleans up after a caller that was interrupted or has ended, without waiting. The program has not
+  asked for a release, so a lost grant is only forgotten if another process may have renewed it.
 
 A lock object's ``hand_over()`` passes the grant to another task or thread. The hold stays HELD.
 """
@@ -366,6 +367,7 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         handle = self._caller_handle()
         handle._is_id_exposed = True
         hold, token = handle._hold, handle.token
+        hold.is_id_exposed = hold.session is None
         return LockID(hold.core.tenant, hold.name, token).text(hold.core.signing_key)
 
     @property
@@ -449,7 +451,7 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         if hold.state is not IDLE:
             hold.check_expiry()
             if hold.state is LOST:
-                self.release_if_lost()
+                self._forget_if_lost()
             elif hold.state not in (IDLE, RELEASING):  # an agent may just have reported that it was released
                 raise AlreadyHeld(f"the lock object for {hold.name!r} is in use: create another with client.lock()")
         if hold.token:
@@ -628,6 +630,11 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         """
         if self._hold.state is LOST:
             self._hold.release(None)
+
+    def _forget_if_lost(self) -> None:
+        """Give up a lost grant that the program has not released, before this object acquires another."""
+        if self._hold.state is LOST:
+            self.cancel_or_release()
 
     def _on_block_end(self, error: type[BaseException] | None) -> None:
         """Record which exception, if any, has ended the block. Recipes override this. It is called before

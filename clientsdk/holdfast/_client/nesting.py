@@ -107,7 +107,7 @@ class Nesting(NestedOwnership, BaseLock[Any]):
                     continue
                 if not (lock._is_valid or lock._is_grant_unsettled(self._caller())):
                     self._remove_acquire(first)
-                    lock._transport.call_soon(lock.release_if_lost)
+                    lock._transport.call_soon(lock._forget_if_lost)
                     continue
                 self.is_preacquired, grant.owner = False, owner
                 self._register(grant, owner)

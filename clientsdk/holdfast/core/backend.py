@@ -72,6 +72,8 @@ class BackendHold(Protocol):
     ttl_ms: int
     wait_ms: int
     options: Options | None
+    is_id_exposed: bool
+    """Whether the program has read the LockID, and the lock has a lease of its own."""
     trace: TraceContext | None
     """The trace context that is sent with acquires and releases while it is set."""
 
@@ -155,4 +157,4 @@ class BackendHold(Protocol):
         """Release the lock for a caller that knows its LockID, and notify the listener."""
 
     def cancel_or_release(self) -> None:
-        """Cancel the acquire or release the lock, whichever applies."""
+        """Cancel the acquire or release the lock. Only forget a lost grant that another process may have renewed."""

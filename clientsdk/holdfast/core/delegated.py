@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, cast
 
 from holdfast_common.protocol.batches import process_options
 from holdfast_common.protocol.errors import HoldfastError, Rejected
-from holdfast_common.protocol.frames import HAND_OVER_FLAG, SDK_HELD, HeldRow, Kind, Loss, Options
+from holdfast_common.protocol.frames import HAND_OVER_FLAG, SDK_HELD, HeldRow, Kind, Loss, Options, Reason
 from holdfast_common.protocol.levels import DELEGATING_LEVEL
 
 from .client import ClientCore
@@ -94,6 +94,12 @@ class DelegatedHold(Hold):
     @property
     def is_delegated(self) -> bool:
         return self.last_token != 0
+
+    @property
+    def _is_shared(self) -> bool:
+        # The group renews no delegated hold by its token. Only the lock's user knows if it has passed the LockID on.
+        is_renewable = not self.is_delegated or self._settle_request is not None
+        return is_renewable and (not self.renews or self.reason == Reason.EXPIRED)
 
     # Grants by the group.
 

@@ -95,7 +95,7 @@ class BaseRecipe(RecipeOwnership, BaseLock[Any], Recipe):
         if self._is_running_steps or self._hold.state is HELD:
             raise AlreadyHeld(f"the lock object for {self._name!r} is in use: create another")
         self._awaits_release = False
-        self.release_if_lost()
+        self._forget_if_lost()
         if self._lost_signal is not None:
             self._reset_lost_signal()
         self._id_release_waiter, self._loss_raised_to, self.is_preacquired = None, None, False
