@@ -181,6 +181,7 @@ class AsyncAgentTransport:
         """Disconnect. The agent lets the locks expire that are still held."""
         self.core.ready = False  # This makes the locks look for the transport that the test kit has put in its place.
         self.core.end()
+        self.core.pending_releases.clear()  # A closed transport cannot connect to the next agent.
         if self._stream is not None:
             self._stream.fail(ConnectionAbortedError(errno.ECONNABORTED, "the client was closed"))
         if self._timer is not None:

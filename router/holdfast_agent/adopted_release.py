@@ -1,0 +1,71 @@
+"""The release of a lock that a process has reclaimed from a previous agent.
+
+The group frees such a lock at once only for the agent that has taken it over with a SETTLE. But a previous agent that
+has received the release may have granted the lock to another process, and a SETTLE would take it from that process. So
+an unconfirmed lock gets a CHECK first, which succeeds only if the token is certainly the one in use.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from holdfast.core.call import Call, NullWaiter
+from holdfast.core.client import ClientCore
+from holdfast.core.refusals import refusal
+from holdfast.core.runtime import RETRY_MS_MAX, Waiter
+from holdfast.errors import LockLost, Rejected
+from holdfast_common.protocol.agent import ClaimedHold
+from holdfast_common.protocol.frames import RELEASED_BY_HOLDER, SDK_HELD, Kind, Loss, Reason, Status
+from holdfast_common.protocol.levels import DELEGATING_LEVEL
+from holdfast_common.protocol.limits import DELEGATED_TTL_MS_MAX
+
+from .key_client import Reply
+
+
+class AdoptedRelease(NullWaiter):
+    """Releases an adopted lock. The process gets the response or the first error, and retries continue for a TTL."""
+
+    def __init__(
+        self, core: ClientCore, grant: ClaimedHold, reply: Reply, loss: Loss | None, *, is_confirmed: bool
+    ) -> None:
+        self._core = core
+        self._grant = grant
+        self._reply: Waiter = reply
+        self._trace = reply.trace
+        self._loss = loss
+        self._until_ms = core.clock() + grant.ttl_ms
+        self._send(Kind.RELEASE if is_confirmed or core.group_of(grant.name).level < DELEGATING_LEVEL else Kind.CHECK)
+
+    def _send(self, kind: Kind) -> None:
+        grant, self._kind = self._grant, kind
+        call = partial(Call, self._core, self, int(kind), grant.name, grant.token)
+        if kind == Kind.RELEASE:
+            reason, options = self._core.group_of(grant.name).loss_report(self._loss)
+            # No agent grants a lock with such a TTL locally, so not even a suspended one relies on it.
+            flag = RELEASED_BY_HOLDER if grant.ttl_ms > DELEGATED_TTL_MS_MAX else 0
+            call(options, lease=flag, wait_ms=reason, trace=self._trace)
+        else:
+            call(lease=SDK_HELD if kind == Kind.SETTLE else 0)
+
+    def set_result(self, result: Any, /) -> None:
+        """Send the next operation, or respond to the process."""
+        grant, (status, _, detail) = self._grant, result
+        if self._kind == Kind.SETTLE:
+            self._send(Kind.RELEASE)
+        elif self._kind == Kind.CHECK and status == Status.OK:
+            self._send(Kind.SETTLE)
+        elif status == Status.OK or grant.is_released:
+            self._reply.set_result(None)
+        elif status == Status.NOT_HELD:
+            self._reply.set_exception(LockLost(grant.name, grant.token, Reason.EXPIRED))
+        else:
+            self._reply.set_exception(refusal(status, detail, grant.name, None))
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        reply, self._reply = self._reply, NullWaiter()
+        reply.set_exception(exception)
+        # A write with an unknown outcome is still in flight.
+        is_over = self._kind == Kind.CHECK or isinstance(exception, Rejected)
+        if is_over and not self._core.closing and self._core.clock() < self._until_ms:
+            self._core.retry_after(RETRY_MS_MAX, partial(self._send, self._kind))
