@@ -1,0 +1,122 @@
+"""Renewals and releases that must outlast their first client, or its agent."""
+
+import errno
+
+import pytest
+
+from holdfast.core.agent.hold import AgentHold
+from holdfast.core.call import Call
+from holdfast.errors import OutcomeUnknown, Unavailable
+from holdfast_common.protocol.agent import AgentMsg
+from holdfast_common.protocol.frames import Kind, Options
+from holdfast_common.protocol.limits import ENDED_REASON_MS
+from tests.sdk.world import Promise
+
+from .program import NAME, TICK_MS, TTL_MS, Program
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def program():
+    return Program()
+
+
+def elsewhere(program, kind, hold, **more):
+    Call(program.world.peer().core, Promise(), int(kind), hold.name, hold.token, **more)
+    program.pass_time(5 * TICK_MS)
+
+
+def renewed(program, *, renews=False):
+    hold = program.acquire(listens=True, renews=renews)
+    hold.is_id_exposed = True
+    elsewhere(program, Kind.RENEW, hold, ttl_ms=HOUR_MS)
+    return hold
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.parametrize("exit_after_ms", [0, 2 * TTL_MS])
+def test_renewal_outlasts_the_sweep_and_the_exit_of_the_first_process(program, is_broken, exit_after_ms):
+    hold = renewed(program)
+    if is_broken:
+        elsewhere(program, Kind.FORCE, hold, options=Options())
+    program.pass_time(exit_after_ms)
+    program.start(program.core.hand_over_at_exit())
+    program.agent.processes["program"].on_exit()
+    program.pass_time(2 * TTL_MS)
+    assert program.is_held(hold)
+
+
+def test_renewal_outlasts_a_break_of_a_lock_that_the_agent_renews(program):
+    hold = renewed(program, renews=True)
+    elsewhere(program, Kind.FORCE, hold, options=Options())
+    program.pass_time(2 * TTL_MS)
+    hold.cancel_or_release()
+    program.pass_time(TTL_MS)
+    assert program.is_held(hold)
+
+
+@pytest.mark.parametrize("renews", [False, True])
+def test_lock_is_handed_over_when_its_process_counts_it_as_expired(program, renews):
+    hold = renewed(program, renews=renews)
+    hold.expire()
+    program.pass_time(2 * TTL_MS)
+    assert program.is_held(hold)
+    program.release_elsewhere(hold)
+    assert not program.is_held(hold)
+
+
+@pytest.mark.parametrize("after_ms", [2 * TTL_MS, 2 * TTL_MS + ENDED_REASON_MS])
+def test_first_process_can_release_after_its_own_deadline(program, after_ms):
+    hold = renewed(program)
+    program.pass_time(after_ms)
+    hold.release(None)
+    program.pass_time(TICK_MS)
+    assert not program.is_held(hold)
+
+
+@pytest.mark.parametrize("ttl_ms", [60_000, HOUR_MS])
+@pytest.mark.parametrize("is_sent", [False, True])
+@pytest.mark.parametrize("then", ["wait", "close", "hand_over_at_exit"])
+def test_release_during_a_long_restart_reaches_the_next_agent(program, ttl_ms, is_sent, then):
+    hold, waiter = AgentHold(program.core, NAME, ttl_ms, 0, None, None, True), Promise()
+    hold.acquire(Promise(), program)
+    if is_sent:
+        stop_at_release(program)
+    else:
+        program.end_agent()
+    hold.release(waiter)
+    assert isinstance(waiter.error, OutcomeUnknown if is_sent else Unavailable)
+    if then == "wait":
+        program.world.peer().core.after(10_000, lambda: program.start_agent("second"))
+        program.pass_time(11_000)
+    else:
+        program.start_agent("second")
+        program.start(getattr(program.core, then)())
+    assert not program.is_held(hold)
+
+
+def test_release_that_a_stopping_agent_ignores_waits_for_the_next_one(program):
+    hold, waiter = program.acquire(), Promise()
+    stop_at_release(program)
+    program.world.peer().core.after(1_000, lambda: program.start_agent("second"))
+    hold.release(waiter)
+    assert waiter.error is None
+    assert not program.is_held(hold)
+
+
+def test_release_is_given_up_when_the_lease_has_expired_without_an_agent(program):
+    hold = program.acquire()
+    program.end_agent()
+    hold.release(None)
+    program.pass_time(TTL_MS)
+    assert not program.core.holds_locks
+
+
+def stop_at_release(program):
+    def ignore(outlet, kind, request_id, body):
+        assert kind == AgentMsg.RELEASE
+        program.end_agent()
+        raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
+
+    program.agent.processes["program"].message = ignore
