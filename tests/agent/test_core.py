@@ -61,6 +61,16 @@ def test_remaining_time_of_a_lock_granted_after_a_wait_is_measured_from_the_requ
     assert machine.world.now_ms + 5_000 < until_ms < machine.world.now_ms + 10_000
 
 
+def test_lock_without_automatic_renewal_starts_whole_after_a_wait(machine: Machine) -> None:
+    first, second = machine.process("p"), machine.process("q")
+    lock = held(first)
+    second.acquire(wait_ms=60_000, renews=False)
+    machine.pass_time(3_000)
+    first.ask(AgentMsg.RELEASE, Release(A, lock.token))
+    machine.settle()
+    assert second.answer().remaining_ms > 3_000 + 9_800
+
+
 def test_agent_renews_a_lock_and_reports_its_remaining_time_when_asked(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire)

@@ -12,6 +12,7 @@ from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import Waiter, complete
+from holdfast.core.top_up import TopUp, is_shortened
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_change
 from holdfast_common.protocol.frames import Kind, Options, Reason, Status
@@ -64,6 +65,14 @@ class Parallel:
         if limit_ms != inf:
             self._transport.core.after(limit_ms, partial(complete, waiter))
         await waiter
+
+    async def top_up(self, holds: Sequence[Hold]) -> None:
+        """Top up the leases of these holds that a wait has shortened. A hold may be lost meanwhile."""
+        now_ms = self._transport.core.clock()
+        leases = [hold.lease for hold in holds if hold.lease and is_shortened(hold.until_ms - now_ms, hold.ttl_ms)]
+        for top_up in [TopUp(lease, self.wake) for lease in leases]:
+            while not top_up.done():
+                await self.wait_for_change()
 
 
 class Pending:

@@ -140,6 +140,7 @@ class _JobStart(JobStart, _Acquisition):
         """Check that the job is due, and mark its window as used unless ``window_ms`` is 0. Remember whether it was."""
         await super()._mark_if_due(window_ms, limit)
         self.has_used_window = window_ms > 0
+        self._hold.has_waited |= not limit.is_nonblocking  # A throttled mark is retried while the lease runs.
 
 
 class _Claim(claims.Claiming, _Acquisition):

@@ -467,9 +467,18 @@ class Operations:
         callers = [caller.for_operation(index) for index in range(len(request.operations))]
         if request_ids:
             callers = [replace(caller, request=request_id) for request_id in request_ids]
-        return await self._run_batch(
+        results = await self._run_batch(
             caller, request, lambda index: self._execute(callers[index], request.operations[index])
         )
+        if not any(isinstance(each, Acquire) and (each.wait_ms or each.steal) for each in request.operations):
+            return results
+
+        async def top_up(operation: Operation, result: Result | HoldfastError) -> Result | HoldfastError:
+            if isinstance(operation, Acquire) and isinstance(result, Grant):
+                return await self._locks.top_up(caller, operation, result)
+            return result
+
+        return await self._gather(caller, map(top_up, request.operations, results))
 
     async def _run_batch(
         self, caller: Caller, batch: Batch, run: Callable[[int], Awaitable[R]]

@@ -13,7 +13,9 @@ from typing import TypeVar
 import pytest
 
 from holdfast.core.client import ClientCore
+from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind
+from holdfast_common.protocol.messages import Refusal
 from holdfast_common.protocol.tenants import PLANS, KeyRole, Principal
 from holdfast_router.operations import Caller
 from holdfast_router.operations.locks import LockOperations
@@ -109,6 +111,30 @@ async def test_grant_after_a_long_wait_reports_nearly_the_full_ttl_but_never_mor
     while world.held(group, "a", grant.token):
         await router.step(10)
     assert believed_until_ms <= world.now_ms
+
+
+@pytest.mark.usefixtures("steady_clock")
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_grant_whose_top_up_hangs_keeps_its_deadline_or_is_released_by_a_cancellation(
+    world: World, is_cancelled: bool
+) -> None:
+    router, blocker = Router(world), held(world.peer().lock("a"))
+    waiting = asyncio.create_task(
+        router.locks_of.acquire(router.caller(), Acquire(name="a", ttl_ms=1000, wait_ms=9000))
+    )
+    await router.step(1)
+    await router.step(300)
+    world.refuse = lambda _, kinds: Refusal(Code.UNAVAILABLE, "no") if Kind.RENEW in kinds else None
+    blocker.release()
+    await router.step(1)
+    if is_cancelled:
+        assert waiting.cancel()
+        world.refuse = lambda _, kinds: None
+        for _ in range(5):
+            await router.step(100)
+    else:
+        assert 950 < (await waiting).expires_in_ms < 1000
+    assert world.counts()["held"] == (not is_cancelled)
 
 
 async def test_grant_after_short_wait_needs_no_extra_renewal(world: World) -> None:

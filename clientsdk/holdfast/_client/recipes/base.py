@@ -170,6 +170,7 @@ class BaseRecipe(RecipeOwnership, BaseLock[Any], Recipe):
             raise self._not_held_error()
 
     async def _acquire_by_name(self, limit: WaitLimit) -> None:
+        self._hold.starts_whole = True
         await super().run_acquire(limit.left_ms)
 
     def _adopt(self, hold: Hold) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 from typing import Final, Self
 
+from holdfast._steps.base import WaitLimit
 from holdfast._steps.claims import HISTORY_ENTRIES_MAX, WITHDRAWAL, Choice, Claiming, History
+from holdfast._steps.parallel import Parallel
 from holdfast._transport.base import Transport
 from holdfast.core.call import NullWaiter
 from holdfast.errors import (
@@ -62,6 +64,12 @@ class BaseClaim(Claiming, BaseRecipe):
 
     def _copy(self) -> Self:
         return type(self)(self._transport, self._choice, self._ttl_ms, self._wait_ms, self._options, self._history)
+
+    async def _run_steps(self, limit: WaitLimit) -> None:
+        await super()._run_steps(limit)
+        if self._hold.has_waited:
+            await Parallel(self._transport).top_up([self._hold])
+            self._check_held()
 
     @property
     def name(self) -> str:

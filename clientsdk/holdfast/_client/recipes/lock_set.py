@@ -125,7 +125,7 @@ class BaseLockSet(BaseRecipe):
         """Acquire all locks of the set. ``attempts`` always corresponds to a prefix of the sorted names."""
         names = self._names
         contended_index = 0 if self._contended_until_ms.get(names[0], -inf) > self._transport.core.clock() else None
-        granted_count = 0
+        granted_count, has_retried = 0, False
         while (
             held_count := next((index for index, each in enumerate(attempts) if not each.is_held), len(attempts))
         ) < len(names):
@@ -135,6 +135,7 @@ class BaseLockSet(BaseRecipe):
                 attempts += [Attempt(parallel, self._new_hold(name, wait_ms)) for name in batch]
             elif _was_delayed(attempts[held_count]) and not limit.is_over:
                 granted_count = await self._retry_delayed(parallel, attempts, granted_count, limit)
+                has_retried = True
             elif attempts[held_count].done():
                 _check_may_wait(attempts[held_count], limit)
                 _cancel_or_release_from(attempts, held_count)
@@ -143,6 +144,9 @@ class BaseLockSet(BaseRecipe):
                     self._remember_contention()
             else:
                 await parallel.wait_for_change()
+            is_complete = len(attempts) == len(names) and all(each.is_held for each in reversed(attempts))
+            if is_complete and (has_retried or any(each.hold.has_waited for each in attempts)):
+                await parallel.top_up([each.hold for each in attempts])
 
     async def _retry_delayed(
         self, parallel: Parallel, attempts: list[Attempt], granted_before: int, limit: WaitLimit
