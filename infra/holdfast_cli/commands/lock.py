@@ -171,10 +171,17 @@ def check_mode(shared: bool, tree: bool, capacity: int | None) -> None:
 
 
 async def acquire_lock(
-    client: holdfast.Client, name: str, shared: bool, tree: bool, capacity: int | None, **options: Any
+    client: holdfast.Client,
+    name: str,
+    shared: bool,
+    tree: bool,
+    capacity: int | None,
+    *,
+    warns: bool = True,
+    **options: Any,
 ) -> holdfast.Lock:
     """Acquire a lock, or one permit of a semaphore if there is a ``capacity``."""
-    if capacity is None or capacity == 1:  # With more permits, another holder's release can end the wait.
+    if warns and capacity in (None, 1):  # With more permits, another holder's release can end the wait.
         await _warn_of_enclosing_holder(client, name, shared=shared, tree=tree)
     if capacity is None:
         return await client.lock(name, shared=shared, tree=tree, **options).acquire()

@@ -40,6 +40,7 @@ def step(settings):
 
 def test_ci_job_of_the_guide_deploys_under_the_lock(settings, observer, tmp_path):
     (job,) = commands("docs/guide/cli.md", "Hold a lock across steps")
+    job = "\n".join(f"(\n{each}\n)" for each in job.split("\n\n"))  # Each step has its own shell.
     (tmp_path / "deploy.sh").write_text('#!/bin/sh\nholdfast check "$(cat lock-id)" && echo deployed\n')
     (tmp_path / "deploy.sh").chmod(0o755)
     environment = {**settings, "PATH": f"{BIN}{os.pathsep}{settings['PATH']}"}
@@ -50,6 +51,49 @@ def test_ci_job_of_the_guide_deploys_under_the_lock(settings, observer, tmp_path
     seconds, result = done.stdout.split()
     assert (3500 < int(seconds) < 3600, result) == (True, "deployed")
     assert not observer.get("staging").held
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
+def test_ci_job_whose_shell_is_stopped_in_the_queue_blocks_for_at_most_30_s(settings, observer, name, tmp_path, signum):
+    (job,) = commands("docs/guide/cli.md", "Hold a lock across steps")
+    command = ["sh", "-ec", job.replace("staging", name)]
+    environment = {**settings, "PATH": f"{BIN}{os.pathsep}{settings['PATH']}"}
+    with observer.lock(name), subprocess.Popen(command, env=environment, cwd=tmp_path, stderr=subprocess.PIPE) as shell:
+        wait_until(lambda: observer.get(name).waiters, "the command to wait", 30)
+        shell.send_signal(signum)
+        shell.communicate(timeout=30)  # An orphan would keep the pipe open.
+    assert all(holder.remaining <= 30 for holder in observer.get(name).holders)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_quota_lowered", [False, True])
+def test_acquire_that_waits_gets_its_full_ttl_or_fails(service, settings, step, name, is_quota_lowered):
+    tenant = name.replace("/", "-")
+    key = step("tenant", "create", tenant, "--quota", "ttl_ms=3600000").stdout.strip()
+    environment = {**settings, "HOLDFAST_API_KEY": key}
+    with sdk.connect(service.url, key) as client:
+        blocker = client.lock(name).acquire()
+        refused = holdfast("acquire", name, "--ttl", "2h", "--wait", "10m", environment=environment)
+        assert (refused.stdout, "ttl_ms" in refused.stderr) == ("", True), refused.stderr
+        command = [HOLDFAST, "acquire", name, "--ttl", "1h", "--json"]
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as waiter:
+            wait_until(lambda: client.get(name).waiters, "the command to wait", 30)
+            if is_quota_lowered:
+                assert step("tenant", "set", tenant, "--quota", "ttl_ms=60000").returncode == 0
+                attempt = ("acquire", name, "--ttl", "1h", "--wait", "0")
+                wait_until(lambda: "ttl_ms" in holdfast(*attempt, environment=environment).stderr, "the quota", 30)
+            blocker.release()
+            output = waiter.communicate(timeout=30)[0]
+        if is_quota_lowered:
+            assert (waiter.returncode, output, client.get(name).held) == (refused.returncode, b"", False)
+        else:
+            assert 3500 < json.loads(output)["remaining"] < client.get(name).holders[0].remaining
+
+
+def test_acquire_that_times_out_names_its_whole_wait(step, observer, name):
+    with observer.lock(name):
+        done = step("acquire", name, "--ttl", "1h", "--wait", "0.2s")
+    assert (done.returncode, "0.2 s" in done.stderr) == (75, True), done.stderr
 
 
 def test_steps_share_a_lock_through_an_agent(service, settings, observer, name, tmp_path):
