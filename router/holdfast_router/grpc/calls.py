@@ -289,9 +289,12 @@ async def _run_unary(request: _Request, caller: Caller) -> None:
     if rpc.names_field and (name_count := len(getattr(message, rpc.names_field))) <= _NAMES_MAX:
         await exchange.take_turn(name_count)
     response = await rpc.run(caller.with_arrival_now(), message)
-    # A caller whose deadline has passed gets no response, even if grpcio has not noticed yet.
-    caller.record_delivery(not exchange.call.is_overdue())
-    await exchange.respond(response)
+    is_undone = bool(caller.undo_callbacks) and exchange.call.is_overdue()
+    caller.record_delivery(not is_undone)
+    if is_undone:  # The caller may still be listening, for example if this machine's wall clock has jumped.
+        exchange.end(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before the grant could be sent")
+    else:
+        await exchange.respond(response)
 
 
 async def _run_stream(request: _Request, caller: Caller) -> None:

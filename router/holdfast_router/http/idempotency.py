@@ -300,11 +300,13 @@ class IdempotencyCache:
 
     def close(self) -> None:
         """Cancel all requests in flight and undo undelivered grants, because the router is stopping."""
-        for entry in self._entries.values():
+        for entry in list(self._entries.values()):
             entry.task.cancel()
             if entry.abandon_timer is not None:
                 entry.abandon_timer.cancel()
                 entry.caller.record_delivery(False)
+                if entry.task.done():
+                    self._abandon(entry)  # A retry must not get the response whose grant is being released.
 
 
 def _replay_limit_error() -> Overloaded:

@@ -13,7 +13,7 @@ from msgspec import Struct
 from starlette.exceptions import HTTPException
 from starlette.types import Receive, Scope, Send
 
-from holdfast.errors import HoldfastError
+from holdfast.errors import HoldfastError, Unavailable
 
 from ..admission.decision import RATE, RateLimitStatus
 from ..operations.requests import LockState
@@ -68,7 +68,12 @@ class HttpResponse:
             # This waits until the client has read the earlier responses.
             await send({"type": "http.response.start", "status": self.status_code, "headers": self._headers})
             is_delivered = self._delivery_callback is None or not exchange.is_peer_closed
-            await send({"type": "http.response.body", "body": self._body})
+            if is_delivered:
+                await send({"type": "http.response.body", "body": self._body})
+            else:
+                # A half-closed client would read a grant that is undone. The head is unsent, so it can be replaced.
+                error = Unavailable("the client closed its side of the connection: keep it open until the response")
+                await from_error(error, definite=False)(scope, receive, send)
         finally:
             if self._delivery_callback is not None:
                 self._delivery_callback(is_delivered)

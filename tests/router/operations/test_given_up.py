@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import httpx
@@ -19,6 +20,7 @@ from holdfast.core.lease import GroupClient
 from holdfast.errors import AlreadyHeld, LockTimeout, Unavailable
 from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast_common.protocol.frames import Kind
+from holdfast_router.grpc import queue_server
 from holdfast_router.http import idempotency
 from holdfast_router.operations import locks
 from holdfast_router.operations.local_transport import Answer, ask
@@ -241,7 +243,47 @@ async def test_lock_granted_after_grpc_deadline_is_released(
         await until(node, one, "late")
 
 
+async def test_grpc_caller_that_only_the_router_takes_for_overdue_gets_no_released_grant(
+    node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acquire = locks.LockOperations.acquire
+
+    async def jump_wall_clock(*given: Any) -> Grant:
+        monkeypatch.setattr(queue_server, "time", Mock(wraps=time, time=lambda: time.time() + 60))
+        return await acquire(*given)
+
+    monkeypatch.setattr(locks.LockOperations, "acquire", jump_wall_clock)
+    await one.listen_grpc("127.0.0.1", 0, None)
+    assert one.grpc is not None
+    async with grpc.aio.insecure_channel(one.grpc.address) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE_EXCEEDED"):
+            await Api(channel, node.key).locks("Acquire", AcquireRequest(name="jump"), timeout=30)
+    await until(node, one, "jump")
+
+
 # HTTP.
+
+
+async def test_half_closed_http_client_gets_no_released_grant(
+    node: Node, one: Router, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acquire = locks.LockOperations.acquire
+    reader, writer = await asyncio.open_connection(http.base_url.host, http.base_url.port)
+
+    async def half_close(*given: Any) -> Grant:
+        grant = await acquire(*given)
+        writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
+        return grant
+
+    monkeypatch.setattr(locks.LockOperations, "acquire", half_close)
+    writer.write(
+        f"POST /v1/locks/half/acquire HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {node.key}\r\n\r\n".encode()
+    )
+    response = await reader.read()
+    writer.close()
+    assert response.startswith(b"HTTP/1.1 503")
+    assert b"lock_id" not in response
+    await until(node, one, "half")
 
 
 async def test_lock_granted_after_http_disconnect_is_released(
@@ -304,6 +346,14 @@ async def test_lock_granted_after_a_disconnect_goes_to_the_retry_or_is_released(
         else:
             await until(node, one, name)
     await until(node, one, "mine", held=True)
+
+
+async def test_stopping_router_does_not_replay_a_grant_that_it_has_undone(node: Node, one: Router) -> None:
+    cache, caller, asked = idempotency.IdempotencyCache(), node.caller(one, request=REQUEST), Acquire(name="undone")
+    cached = await cache.run_once(caller, "acquire", asked, lambda: one.operations.acquire(caller, asked))
+    cached.record_delivery(False)
+    cache.close()
+    assert not cache.has_request(caller)
 
 
 @pytest.mark.usefixtures("steady_clock")
