@@ -229,10 +229,14 @@ class IdempotencyCache:
             entry.cancel_error.definite = False
             entry.task.cancel()
             return
-        entry.caller.record_delivery(False)
         request_id = entry.caller.request
-        if self._entries.get(request_id) is entry and request_id in self._tenants[entry.caller.tenant].cached_sizes:
+        if self._entries.get(request_id) is entry:
+            if request_id not in self._tenants[entry.caller.tenant].cached_sizes:
+                # The response is about to be cached, and a retry must not get it once its grant is undone.
+                entry.abandon_timer = asyncio.get_running_loop().call_later(0, self._abandon, entry)
+                return
             self._evict(request_id)
+        entry.caller.record_delivery(False)
 
     def _start(self, caller: Caller, fingerprint: bytes, execute: Callable[[], Awaitable[Struct]]) -> _Entry:
         tenant_cache = self._tenants.setdefault(caller.tenant, _TenantCache())

@@ -298,3 +298,21 @@ def test_request_id_differs_by_tenant_api_key_and_idempotency_key() -> None:
     assert idempotency.derive_request_id(Principal(1, "one", KeyRole.ADMIN), "a") in ids, (
         "the role does not affect the id"
     )
+
+
+@pytest.mark.parametrize("turns", range(6))
+async def test_request_that_ends_as_it_is_abandoned_is_not_replayed(monkeypatch, turns) -> None:
+    monkeypatch.setattr(idempotency, "ABANDONED_S", 0)
+    cache, first, undone = IdempotencyCache(), caller(1, "a"), []
+
+    async def grant() -> Struct:
+        attempt.cancel()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        first.undo_callbacks.append(lambda: undone.append(cache.has_request(first)))
+        return ASKED
+
+    attempt = asyncio.create_task(cache.run_once(first, "acquire", ASKED, grant))
+    await asyncio.wait([attempt])
+    await until(lambda: not cache.has_request(first))
+    assert not any(undone)
