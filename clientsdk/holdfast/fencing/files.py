@@ -92,7 +92,7 @@ class Guard:
         self._wait_s = seconds_of(wait, "wait")
         self._target = target
         self._is_synced = False
-        self._with_blocks: list[WithBlock | None] = []
+        self._with_blocks: dict[object, tuple[Admission, WithBlock | None]] = {}
         self._admissions: list[Admission] = []
 
     def __repr__(self) -> str:
@@ -100,14 +100,16 @@ class Guard:
 
     def __enter__(self) -> None:
         block = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
-        self._push_admission(self._retry(self._acquire_and_sync))
+        key, admission = object(), self._retry(self._acquire_and_sync)
+        self._push_admission(admission)
         if block is not None:
-            block.clean_up = self._leave_block
-        self._with_blocks.append(block)
+            block.clean_up = lambda: self._leave_block(key)
+        self._with_blocks[key] = admission, block
 
     @detect_skipped_exit
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self._leave_block()
+        blocks, own = self._with_blocks.copy(), self._own_admission()
+        self._leave_block(([key for key in blocks if blocks[key][0] is own] or [*blocks])[-1])
 
     async def __aenter__(self) -> None:
         with closing(_GuardBackoff(self)) as backoff:
@@ -125,7 +127,7 @@ class Guard:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        await in_thread(self._pop_admission().leave)
+        await in_thread(self._pop_admission(self._own_admission()).leave)
 
     def share(self) -> None:
         """Admit other blocks with the same token from now on. Newer tokens still wait for the end of this block."""
@@ -170,19 +172,24 @@ class Guard:
             raise
         return admission
 
-    def _leave_block(self) -> None:
+    def _leave_block(self, key: object) -> None:
         """End a ``with`` block, even one that an exception from a signal handler has left without ``__exit__``."""
-        self._with_blocks.pop()
-        self._pop_admission().leave()
+        if entry := self._with_blocks.pop(key, None):
+            self._pop_admission(entry[0]).leave()
+
+    def _own_admission(self) -> Admission:
+        """Return the file lock of the caller's innermost block, or else that of the latest block."""
+        return ([each for each in _enclosing_admissions.get() if each in self._admissions] or self._admissions)[-1]
 
     def _push_admission(self, admission: Admission) -> None:
         """Remember a held file lock, also in a context variable through which nested blocks can reuse it."""
         self._admissions.append(admission)
         _enclosing_admissions.set((*(each for each in _enclosing_admissions.get() if each.is_held), admission))
 
-    def _pop_admission(self) -> Admission:
-        """Forget the innermost block's file lock, and return it for the caller to release."""
-        admission, enclosing = self._admissions.pop(), list(_enclosing_admissions.get())
+    def _pop_admission(self, admission: Admission) -> Admission:
+        """Forget a block's file lock, and return it for the caller to release."""
+        self._admissions.remove(admission)
+        enclosing = list(_enclosing_admissions.get())
         with suppress(ValueError):  # the block may end in another context than it began in
             enclosing.remove(admission)
         _enclosing_admissions.set(tuple(enclosing))

@@ -274,3 +274,14 @@ def test_guards_of_version_0_4_0_and_of_the_current_version_exclude_each_other(p
             print(7, file=old.stdin, flush=True)
             assert writer.resume() == DONE
         assert old.stdout.readline() == "new\n"
+
+
+def test_end_of_a_block_leaves_another_threads_block_on_the_same_guard(path: Path) -> None:
+    guard = files.Guard(path.with_name("guard"), "total", 1)
+    with ThreadPoolExecutor(1) as thread, ExitStack() as other:
+        with guard:
+            guard.share()
+            thread.submit(other.enter_context, guard).result()
+        with pytest.raises(TimeoutError), files.Guard(path.with_name("guard"), "total", 2, wait=0):
+            pass
+        thread.submit(other.close).result()
