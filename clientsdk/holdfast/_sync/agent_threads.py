@@ -31,6 +31,7 @@ from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.interruptible import acquire_in_steps
 from holdfast._util.process_id import FORK_MARKER, current_fork_marker
+from holdfast._util.tables import members_of
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.agent.keys import KeyFileWatcher
@@ -311,5 +312,5 @@ class BlockingAgentTransport:
         self.core.forked()
         # Also close the connections that other threads were using. A copy in this child would hide the parent's exec
         # from the agent.
-        for connection in [*self._connections]:
+        for connection in members_of(self._connections):
             connection.close()

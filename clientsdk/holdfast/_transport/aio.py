@@ -25,6 +25,7 @@ from holdfast._transport.opening import connect_protocol
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.fork import after_fork_in_child, notice_fork
+from holdfast._util.tables import members_of
 from holdfast._util.wait_for_release import within
 from holdfast.core.runtime import complete
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
@@ -493,7 +494,7 @@ def _release_at_exit() -> None:
     """
     unclosed = [
         transport
-        for transport in _transports
+        for transport in members_of(_transports)
         if transport.releases_at_exit
         and transport.has_loop
         and not transport.core.closed
