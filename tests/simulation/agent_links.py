@@ -143,6 +143,13 @@ class SimulatedSocket:
         while self._requests:
             self._request(*self._requests.popleft())
 
+    def stay_with(self, machine):
+        """Remain connected to an agent that another one replaces."""
+        self._machine = machine
+
+    def has_unread(self, kind, body):
+        return any((each[0], each[2]) == (kind, body) for each in self._requests)
+
     def reset(self):
         """End the connection. The client still reads what the agent has sent."""
         del self._machine.sockets[self]
@@ -150,8 +157,10 @@ class SimulatedSocket:
 
     def _request(self, kind, number, body):
         machine = self._machine
-        if self not in machine.sockets:
+        if self not in machine.sockets or (machine.is_closing and kind != AgentMsg.QUIET_RELEASE):
             return
+        if kind == AgentMsg.RELEASE and machine.is_redelivered(body):
+            machine.watch.world.count("state: release redelivered beside a suspended agent")
         if kind == Msg.HELLO:
             core = machine.link.core
             machine.agent.process(self.identity, machine.link.upstream, end_is_seen=True).connected(self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections import deque
 from dataclasses import replace
 from itertools import count
@@ -13,6 +14,7 @@ from msgspec.msgpack import decode
 
 import holdfast
 from holdfast._client.info import lock_info
+from holdfast._transport.base import CLOSE_TIMEOUT_S
 from holdfast._transport.url import Address
 from holdfast.core.agent.hold import QUERY_TIMEOUT_MS
 from holdfast.core.grant import RELEASING, Grant
@@ -34,11 +36,13 @@ from holdfast_common.protocol.agent import (
     decode_lock_view,
 )
 from holdfast_common.protocol.frames import EventKind, Kind, Mode, Options, Reason, decode_events, encode
+from holdfast_common.protocol.levels import DELEGATING_LEVEL
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 from holdfast_common.protocol.messages import Msg
 from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
 from tests.simulation.hung_holders import outlast
 from tests.simulation.processes import ROUTER_PORT, known_by_name
+from tests.simulation.release_plans import AgentEvent, Ending
 from tests.simulation.tenures import must_keep
 from tests.simulation.watch import LATE_S, Terms
 from tests.simulation.workload import POOL_CAPACITY, Worker, judged_get
@@ -58,6 +62,8 @@ STOP_S = 0.6
 """The unit of an agent's pauses. The longest pause is four units, which exceeds short leases and the recall timeout."""
 LISTENING = 0.75
 """The share of programs that listen for losses."""
+SUSPENDED_S = 5.0
+"""The pause of an agent that is replaced. Its programs' requests time out meanwhile, and go to the new agent."""
 SETTLE_S = 0.001
 SETTLE_LOOKS = 200
 
@@ -69,7 +75,7 @@ async def with_agent(application: Applier, process: loop.Process) -> Callable[[s
 
 
 class Machine:
-    """A machine on which one agent process runs at a time."""
+    """A machine on which one agent process listens at a time."""
 
     def __init__(self, application: Applier, process: loop.Process) -> None:
         self.application = application
@@ -78,6 +84,9 @@ class Machine:
         self.sockets: dict[SimulatedSocket, None] = {}
         self._inbox: deque[Callable[[], None]] = deque()
         self.is_listening = False
+        self.is_closing = False
+        self._replaced: Machine | None = None
+        """The state of an agent that still exists, although the current one has taken its socket."""
         self.runs = 0
         self.delays = self.watch.world.stream(f"sockets of {process.name}")
         self.is_up = asyncio.Event()
@@ -86,8 +95,9 @@ class Machine:
         process.loop.call_later(SWEEP_MS / 1000, self._sweep)
 
     def _sweep(self) -> None:
-        if self.is_up.is_set():
-            self.agent.sweep()
+        for machine in (self, self._replaced):
+            if machine is not None and machine.is_up.is_set() and not machine.is_closing:
+                machine.agent.sweep()
         self.process.loop.call_later(SWEEP_MS / 1000, self._sweep)
 
     def deliver(self, event: Callable[[], None]) -> None:
@@ -129,7 +139,7 @@ class Machine:
 
     def _new_agent(self, instance: str) -> Agent:
         agent = Agent(instance)
-        agent.attend_sender_for = lambda socket: socket.attend if self.is_up.is_set() else None
+        agent.attend_sender_for = lambda socket: socket.attend if self.is_up.is_set() and not self.is_closing else None
         return agent
 
     async def _ready(self) -> None:
@@ -203,12 +213,90 @@ class Machine:
         self._excuse_releases()
         self._excuse_requests()
         self._drop_link()
+        self._reset_sockets()
+        await self._start_after(down_s)
+
+    def _reset_sockets(self) -> None:
         self._inbox.clear()
         for socket in [*self.sockets]:
             socket.reset()
+
+    async def _start_after(self, down_s: float) -> None:
         await asyncio.sleep(down_s)
         await self.start()
         self.application.machine.disturb()
+
+    def _excuse_all(self) -> None:
+        """Exempt all acquires so far, because the service cannot know that their agent no longer relies on them."""
+        for key, ask in self.watch.asked.items():
+            if ask.process is self.process:
+                ask.runs_out = True
+                self.watch.left.pop(key, None)
+
+    async def restart(self, down_s: float) -> None:
+        """Shut the agent down as SIGTERM does, and start the next one."""
+        if self.is_up.is_set() and not self.is_closing:
+            self.application.machine.disturb(CLOSE_TIMEOUT_S + down_s)
+            await self._shut_down()
+            await self._start_after(down_s)
+
+    async def _shut_down(self) -> None:
+        """Follow the steps of ``AgentServer.close``."""
+        self.is_closing, self.is_listening = True, False
+        for grants in [grants for each in self.agent.processes.values() for grants in each.stop_quiet_grants()]:
+            ended = asyncio.Event()
+            grants.end(ended.set)
+            await ended.wait()
+        for process in [*self.agent.processes.values()]:
+            process.on_agent_shutdown()
+        self.link.upstream.idle_locks.close()
+        if any(0 < group.level < DELEGATING_LEVEL for group in self.link.core.groups.values()):
+            self._excuse_all()  # Such a group has no operation with which an agent passes its locks on.
+        if await self._close_link():
+            self.watch.world.count("state: agent shut down")
+        else:
+            self.watch.world.count("state: agent shut down without the service")
+            self._excuse_all()
+        self.is_up.clear()
+        self.is_closing = False
+        self._reset_sockets()
+
+    async def _close_link(self) -> bool:
+        """Close the agent's client. Return False if the service was disconnected, too slow or rejecting requests."""
+        link, began_s = self.link, self.process.boottime_s()
+        end_core, has_reached = link._end_core, []
+
+        def note_end() -> None:
+            is_in_time = self.process.boottime_s() < began_s + CLOSE_TIMEOUT_S - SETTLE_S
+            has_reached.append(is_in_time and link.core.connected and not link.core.pending_retries)
+            end_core()
+
+        link._end_core = note_end
+        await link.close()
+        self.watch.world.note(f"the agent of {self.process.name} exits, has reached the service: {has_reached[0]}")
+        return has_reached[0]
+
+    async def replace(self) -> None:
+        """Suspend the agent and start another. The old one then resumes, serves its connections and shuts down."""
+        connection = self.link._connection
+        if not self.is_up.is_set() or self.is_closing or self._replaced or not (connection and connection.transport):
+            return
+        self.watch.world.note(f"the agent of {self.process.name} is suspended and replaced")
+        old = self._replaced = copy.copy(self)
+        for socket in old.sockets:
+            socket.stay_with(old)
+        self.sockets, self._inbox, self.is_up, self.is_listening = {}, deque(), asyncio.Event(), False
+        self._excuse_all()
+        self.process.spawn(self._start_after(0.0), "next agent")
+        await old.stop(SUSPENDED_S)
+        await asyncio.sleep(STOP_S)
+        await old._shut_down()
+        self._replaced = None
+
+    def is_redelivered(self, release: bytes) -> bool:
+        """Return whether a suspended agent has been sent the same RELEASE."""
+        sockets = self._replaced.sockets if self._replaced is not None else ()
+        return any(socket.has_unread(AgentMsg.RELEASE, release) for socket in sockets)
 
     async def stop(self, seconds: float) -> None:
         """Pause the agent's messages and timers while its programs keep running."""
@@ -383,6 +471,33 @@ class Program:
             await self._read(step.name)
         await self._hold(step)
 
+    async def hold_long(self, step: Step) -> None:
+        """Release a lock around an ``AgentEvent``. With ``flag``, use the name before, so that it may be delegated."""
+        machine, what = self._machine, self._what
+        for turn in range(2 if step.flag else 0):
+            self._what = f"{self._who}.turn {turn}.{what.removeprefix(self._who + '.')}"
+            await self._hold(replace(step, hold=0.0))
+        self._what = what
+        lock = await self._acquire(self._ask(step))
+        await self._stay(step, lock)
+        down_s = 0.0 if self._application.hurry else self._chance.choice((0.0, STOP_S, SUSPENDED_S))
+        if step.number == AgentEvent.RESTART_BEFORE:
+            await machine.restart(down_s)
+        elif step.number != AgentEvent.NONE:
+            event = machine.replace() if step.number == AgentEvent.REPLACEMENT else machine.restart(down_s)
+            self._process.spawn(event, "end of an agent")
+            if step.number != AgentEvent.RESTART_AFTER:
+                await asyncio.sleep(step.hold / 10)
+        self._watch.long_leases.expect_free(self._asks[-1])
+        await self._release(lock)
+
+    async def lend(self, step: Step) -> None:
+        """Acquire a lock that another client renews by its LockID."""
+        await self._acquire(self._ask(step, renews=False))
+        await self._watch.long_leases.lend(self._asks[-1], step)
+        if step.number == Ending.EXIT:
+            self._exit(keeps_sockets=False)
+
     async def hang(self, step: Step) -> None:
         lock = await self._acquire(self._ask(step)._with_max_duration(step.hold))
         if not await outlast(self._watch, lock, step):
@@ -434,10 +549,13 @@ class Program:
     async def die(self, step: Step) -> None:
         """Exit while holding a lock. With ``flag``, a forked child keeps the program's sockets open."""
         await self._stay(step, await self._acquire(self._ask(step)))
+        self._exit(keeps_sockets=step.flag)
+
+    def _exit(self, *, keeps_sockets: bool) -> None:
         for ask in self._asks:
             ask.has_died = True
-        self._link.die(keeps_sockets=step.flag)
-        if step.flag:
+        self._link.die(keeps_sockets=keeps_sockets)
+        if keeps_sockets:
             self._watch.world.count("state: a forked child outlived a program of an agent")
         self._watch.world.count("state: a program of an agent ended")
         self._start()

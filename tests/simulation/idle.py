@@ -13,6 +13,7 @@ from holdfast_common.protocol.frames import Reason
 from holdfast_shard.machine.table.rows import DelegatedHold
 from tests.simulation.entries import who_of
 from tests.simulation.failures import NoProgress
+from tests.simulation.release_plans import PREFIX
 
 if TYPE_CHECKING:
     from holdfast_shard.machine.table.rows import Hold
@@ -44,6 +45,7 @@ class Idle:
     def left(self) -> list[tuple[str, int]]:
         """Return the (name, token) of each hold that the operator should break now, and stop counting its holder."""
         left = [place for place, unused_s in self._left.items() if unused_s >= LEFT_S]
+        left = [(name, token) for name, token in left if not name.startswith(PREFIX)]
         for hold in self._logs.holds():
             if (hold.lock.name, hold.token) in left:
                 for ask in self._watch.asks_of(hold.lock.name, who_of(hold)):

@@ -12,6 +12,7 @@ from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
 from tests.simulation.machine_plans import draw_machine_plan
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
+from tests.simulation.release_plans import with_long_holders
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
 from tests.simulation.tenures import SURVIVED
@@ -53,6 +54,11 @@ def _small(seed: int, recipes: float = 0.3) -> Plan:
 
 def _locks(seed: int) -> Plan:
     return _sometimes(_small(seed, recipes=0.0), moves=(with_moves, 0.15))
+
+
+def _releases(seed: int) -> Plan:
+    plan = draw_changing_plan(seed, has_recipes=False) if _is_drawn(seed, "changes", 0.15) else _small(seed, 0.0)
+    return with_long_holders(plan)
 
 
 def _recipes(seed: int) -> Plan:
@@ -107,7 +113,8 @@ def _spaced(seed: int) -> Plan:
 
 
 KINDS = {
-    "locks": Kind(_locks, 26, 0.7),
+    "locks": Kind(_locks, 20, 0.7),
+    "releases": Kind(_releases, 6, 1.6),
     "recipes": Kind(_recipes, 12, 1.0),
     "keys": Kind(_keys, 7, 1.1),
     "quotas": Kind(_quotas, 4, 1.1),

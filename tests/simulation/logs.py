@@ -376,12 +376,12 @@ class Logs:
         return [
             hold
             for name in self._tokens
-            if (lock := self._row(name)) is not None
+            if (lock := self.row(name)) is not None
             for hold in lock.holders
             if hold.mode != Mode.CACHE
         ]
 
-    def _row(self, name: str) -> Lock | None:
+    def row(self, name: str) -> Lock | None:
         log = self._logs.get(self._watch.group_of(name))
         return row_of(log.newest, name) if log is not None and log.newest is not None else None
 
@@ -463,7 +463,7 @@ class Logs:
         return None
 
     def _has(self, name: str, metadata: bytes) -> bool:
-        lock = self._row(name)
+        lock = self.row(name)
         items = () if lock is None else (*lock.holders, *(lock.queue or {}).values())
         return any(item.metadata == metadata for item in items)
 

@@ -337,8 +337,9 @@ class ClientMachine(Machine):
     def address(self) -> Address:
         return Address(tuple((router.host, ROUTER_PORT) for router in self.routers), tls=False)
 
-    def connect(self, process: Process) -> Connecting:
-        rng = self.world.stream(f"sdk of {process.name}")
+    def connect(self, process: Process, label: str = "sdk") -> Connecting:
+        """Create a client. Clients that one process uses at the same time need different labels."""
+        rng = self.world.stream(f"{label} of {process.name}")
         self._link = AsyncTransport(
             self.address, self.key, self.timeout_s, None, clock_ms=process.boottime_ms, wall=process.wall_ms, rng=rng,
             lookup=known_by_name,
@@ -371,11 +372,11 @@ async def known_by_name(host: str, port: int) -> list[str]:
     return [host]
 
 
-async def forever_connect(machine: ClientMachine, process: Process) -> holdfast.Client:
+async def forever_connect(machine: ClientMachine, process: Process, label: str = "sdk") -> holdfast.Client:
     """Connect to the service, retrying until it is available."""
     await machine.await_key()
     while True:
         try:
-            return await machine.connect(process)
+            return await machine.connect(process, label)
         except holdfast.HoldfastError:
             await asyncio.sleep(0.2)

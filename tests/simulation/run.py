@@ -60,6 +60,7 @@ from tests.simulation.processes import (
 )
 from tests.simulation.punctual import punctual_with_redis, punctual_without_sdk
 from tests.simulation.recipes.workload import Recipes
+from tests.simulation.releases import Releases
 from tests.simulation.restores import Disaster, drawn_circumstances
 from tests.simulation.shortages import Shortages
 from tests.simulation.strays import MisledRouter, Stray
@@ -253,6 +254,8 @@ class Run:
         self.idle = Idle(self.watch, self.logs, self.nodes, self.routers)
         machine = ClientMachine(world, "operator", self.routers, key)
         self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades and plan.level < NEWEST)
+        renewer = ClientMachine(world, "renewer", self.routers, key)
+        self.watch.long_leases = Releases(self.watch, self.logs, plan, renewer)
 
         self.neighbour = Neighbour(ClientMachine(world, "neighbour", self.routers, neighbour_key))
         self.tenants = Tenants(plan, self.operator, self.logs, self.routers)
@@ -368,6 +371,7 @@ class Run:
             application.start()
         self.idle.start()
         self.operator.start()
+        self.watch.long_leases.start()
         if self.plan.neighbour:
             self.neighbour.start()
         own = [self.operator.machine, *(application.machine for application in self.applications)]
@@ -391,6 +395,7 @@ class Run:
             self._await_clients()
         if self.plan.changes:
             changes.check()
+        self.watch.long_leases.finish()
         if self.plan.recipes:
             world.run(self.plan.faults_end + RESTARTED_S)
             self.recipes.check_when_calm(ANSWERED_S)

@@ -212,6 +212,18 @@ FOUNDING_STATES = (
 )
 """The states that the runs with foundings must reach."""
 
+RELEASE_STATES = (
+    "agent shut down",
+    "freed at once by its LockID",
+    "long lease freed by its release",
+    "object of a renewed lock reused",
+    "release redelivered beside a suspended agent",
+    "renewal outlasted the first deadline",
+    "renewed lock broken",
+    "renewed lock released by its first client",
+)
+"""The states that the runs with long leases must reach."""
+
 
 def _counters(states: Iterable[str], faults: Iterable[str] = ()) -> list[str]:
     return [*(f"state: {state}" for state in states), *(f"fault: {fault}" for fault in faults)]
@@ -219,6 +231,7 @@ def _counters(states: Iterable[str], faults: Iterable[str] = ()) -> list[str]:
 
 EXPECTED = {
     "locks": _counters(STATES, (*FAULT_KINDS, "flaky", "move_node", "slow_disks")),
+    "releases": _counters(RELEASE_STATES),
     "recipes": _counters(RECIPE_STATES),
     "keys": _counters(KEY_STATES),
     "quotas": _counters(QUOTA_STATES),

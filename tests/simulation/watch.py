@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tests.simulation.conditions import Conditions
     from tests.simulation.lines import Call
     from tests.simulation.plan import Step
+    from tests.simulation.releases import Releases
 
 TENANT = 1
 NEIGHBOUR = 2
@@ -205,6 +206,7 @@ class Watch:
         self.taken_at: dict[str, float] = {}
         """The last time at which a log entry had a steal or a break of each name."""
         self.conditions: Conditions
+        self.long_leases: Releases
 
     def violate(self, rule: str, text: str) -> None:
         self.world.violate(Violation(rule, text))

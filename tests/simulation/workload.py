@@ -253,6 +253,17 @@ class SdkWorker:
     async def hold(self, step: Step) -> None:
         await self._hold(step, self._lock(step))
 
+    async def hold_long(self, step: Step) -> None:
+        lock = self._lock(step)
+        ask = await self._acquire(lock)
+        await self._stay(step)
+        self._watch.long_leases.expect_free(ask)
+        await self._release(lock)
+
+    async def lend(self, step: Step) -> None:
+        """Acquire a lock that another client renews by its LockID."""
+        await self._watch.long_leases.lend(await self._acquire(self._lock(step, renew=False)), step)
+
     async def cycle(self, step: Step) -> None:
         """Acquire and release a name that no other step uses."""
         with must_succeed(self._application, step, self._what):
