@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
+from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.confirmations import Confirmations
 from holdfast.core.grant import HELD
+from holdfast.core.lease import GroupClient
 from holdfast_agent.key_client import Reply
 from holdfast_agent.locks import OwnLock
 from holdfast_agent.quiet import QuietGrants
@@ -56,7 +58,27 @@ def _does_not_wait_for_the_response(self: Confirmations) -> bool:
     return _REQUEST(self)
 
 
+_RELEASES = (Selection(("tests/simulation/test_releases.py",)), Simulation("releases"))
+_SEND_LATER = AgentCore._send_later
+
+
+def _retries_without_the_hold(self: AgentCore, kind: int, body: bytes, hold: AgentHold | None) -> None:
+    _SEND_LATER(self, kind, body, None)
+
+
 MUTANTS = (
+    Mutant(
+        "releases: an agent sweeps away a lock that was renewed by its LockID", Promise.ONE_HOLDER,
+        patch(OwnLock, "abandon", OwnLock.release_if_lost), _RELEASES,
+    ),
+    Mutant(
+        "releases: an expired lock is not handed over", Promise.NOTHING_LEFT,
+        patch(GroupClient, "hand_over", lambda self, name, token: None), _RELEASES,
+    ),
+    Mutant(
+        "releases: a restart of the agent drops a release", Promise.NOTHING_LEFT,
+        patch(AgentCore, "_send_later", _retries_without_the_hold), _RELEASES,
+    ),
     Mutant(
         "an agent that tells more than is left of a lease", Promise.ONE_HOLDER,
         patch(Reply, "send_held", _counts_from_before_the_request), (_SCHEDULES,),
