@@ -14,47 +14,54 @@ from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
+from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost, Rejected
 from holdfast_common.protocol.agent import ClaimedHold
 from holdfast_common.protocol.frames import RELEASED_BY_HOLDER, SDK_HELD, Kind, Loss, Reason, Status
 from holdfast_common.protocol.levels import DELEGATING_LEVEL
 from holdfast_common.protocol.limits import DELEGATED_TTL_MS_MAX
 
-from .key_client import Reply
-
 
 class AdoptedRelease(NullWaiter):
     """Releases an adopted lock. The process gets the response or the first error, and retries continue for a TTL."""
 
     def __init__(
-        self, core: ClientCore, grant: ClaimedHold, reply: Reply, loss: Loss | None, *, is_confirmed: bool
+        self,
+        core: ClientCore,
+        grant: ClaimedHold,
+        reply: Waiter,
+        trace: TraceContext | None,
+        loss: Loss | None,
+        *,
+        is_confirmed: bool,
     ) -> None:
         self._core = core
         self._grant = grant
-        self._reply: Waiter = reply
-        self._trace = reply.trace
+        self._reply = reply
+        self._trace = trace
         self._loss = loss
         self._until_ms = core.clock() + grant.ttl_ms
-        self._send(Kind.RELEASE if is_confirmed or core.group_of(grant.name).level < DELEGATING_LEVEL else Kind.CHECK)
+        self._needs_settle = not is_confirmed and core.group_of(grant.name).level >= DELEGATING_LEVEL
+        self._send(Kind.CHECK if self._needs_settle else Kind.RELEASE)
 
     def _send(self, kind: Kind) -> None:
         grant, self._kind = self._grant, kind
         call = partial(Call, self._core, self, int(kind), grant.name, grant.token)
         if kind == Kind.RELEASE:
+            if self._needs_settle:  # Both share a batch, so that this agent cannot stop between them.
+                Call(self._core, NullWaiter(), int(Kind.SETTLE), grant.name, grant.token, lease=SDK_HELD)
             reason, options = self._core.group_of(grant.name).loss_report(self._loss)
-            # No agent grants a lock with such a TTL locally, so not even a suspended one relies on it.
-            flag = RELEASED_BY_HOLDER if grant.ttl_ms > DELEGATED_TTL_MS_MAX else 0
+            # A previous agent that still runs may grant any other lock locally when the process exits.
+            flag = RELEASED_BY_HOLDER if grant.ttl_ms > DELEGATED_TTL_MS_MAX or not grant.renews else 0
             call(options, lease=flag, wait_ms=reason, trace=self._trace)
         else:
-            call(lease=SDK_HELD if kind == Kind.SETTLE else 0)
+            call()
 
     def set_result(self, result: Any, /) -> None:
         """Send the next operation, or respond to the process."""
         grant, (status, _, detail) = self._grant, result
-        if self._kind == Kind.SETTLE:
+        if self._kind == Kind.CHECK and status == Status.OK:
             self._send(Kind.RELEASE)
-        elif self._kind == Kind.CHECK and status == Status.OK:
-            self._send(Kind.SETTLE)
         elif status == Status.OK or grant.is_released:
             self._reply.set_result(None)
         elif status == Status.NOT_HELD:

@@ -95,7 +95,7 @@ class _LockDelayListener:
         self._hold = hold
 
     def hold_lost(self, reason: Reason, text: str) -> None:
-        self._hold.release(None)
+        self._hold.cancel_or_release()
 
 
 class IdleGroup:

@@ -47,11 +47,16 @@ def test_renewal_outlasts_the_sweep_and_the_exit_of_the_first_process(program, i
     assert program.is_held(hold)
 
 
-def test_renewal_outlasts_a_break_of_a_lock_that_the_agent_renews(program):
+@pytest.mark.parametrize("exits", [False, True])
+def test_renewal_outlasts_a_break_of_a_lock_that_the_agent_renews(program, exits):
     hold = renewed(program, renews=True)
     elsewhere(program, Kind.FORCE, hold, options=Options())
     program.pass_time(2 * TTL_MS)
-    hold.cancel_or_release()
+    if exits:
+        program.start(program.core.hand_over_at_exit())
+        program.agent.processes["program"].on_exit()
+    else:
+        hold.cancel_or_release()
     program.pass_time(TTL_MS)
     assert program.is_held(hold)
 
@@ -102,6 +107,36 @@ def test_release_that_a_stopping_agent_ignores_waits_for_the_next_one(program):
     program.world.peer().core.after(1_000, lambda: program.start_agent("second"))
     hold.release(waiter)
     assert waiter.error is None
+    assert not program.is_held(hold)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_release_waits_for_a_restart_although_other_requests_would_not(program, closes):
+    hold, program.has_routers = program.acquire(), not closes
+    program.end_agent()
+    program.world.peer().core.after(1_000, lambda: program.start_agent("second"))
+    if closes:
+        program.start(program.core.close())
+    else:
+        hold.release(None)
+    assert not program.is_held(hold)
+
+
+@pytest.mark.parametrize("down_ms", [100, TTL_MS + 1_000])
+@pytest.mark.parametrize("by_id", [False, True])
+def test_renewed_lock_can_be_released_after_a_restart_and_its_first_deadline(program, down_ms, by_id):
+    hold = renewed(program)
+    program.end_agent()
+    program.world.peer().core.after(down_ms, lambda: program.start_agent("second"))
+    program.pass_time(down_ms + TICK_MS)
+    program.core.pool.close_idle()
+    assert not program.is_free()
+    program.pass_time(2 * TTL_MS)
+    if by_id:
+        program.release_elsewhere(hold)
+    else:
+        hold.release(None)
+    program.pass_time(TICK_MS)
     assert not program.is_held(hold)
 
 

@@ -16,7 +16,7 @@ its reason until the next acquire. The step that releases depends on the occasio
 - ``release_or_raise`` implements ``release()``. It raises ``LockLost`` or ``NotHeld`` if the lock is not held.
 - ``exit_block`` ends a ``with`` block. It returns a loss instead of raising it.
 - ``_confirm_grant`` begins a block that is meant for an existing grant. It gives up a lost one and raises the loss.
-- ``release_if_lost`` releases only a lost grant, without waiting. The first two steps call it.
+- ``release_if_lost`` releases only a lost grant, without waiting.
 - ``cancel_or_release`` cleans up after a caller that was interrupted or has ended, without waiting. The program has not
   asked for a release, so a lost grant is only forgotten if another process may have renewed it.
 
@@ -500,6 +500,7 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
     def _on_acquire_failed(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
         self._awaits_release = False  # The lock may have been granted and lost before the caller resumed.
+        self.release_if_lost()
         hold.cancel_or_release()
         self._annotate_timeout(error, hold)
         if self._transport.reporter is not None:
@@ -516,6 +517,7 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
     def _discard_lost_grant(self) -> LockLost | NotHeld:
         """Release a lock that was granted and lost again before the caller ran, and return the error to raise."""
         loss_error = self._not_held_error()
+        self.release_if_lost()
         self.cancel_or_release()
         return loss_error
 

@@ -2,8 +2,8 @@
 
 The limit caps the hold's deadline, so the holder stops relying on the lock in time even if no timer runs. The hold is
 then lost as if its lease had expired. A hung holder never releases its lost lock, and a session or an agent would keep
-renewing it, so the client releases it shortly afterwards. If the program has read the LockID, another process may have
-renewed the lock, so the client hands it over instead.
+renewing it, so the client releases it shortly afterwards. If another process may have renewed the lock, the client
+hands it over instead.
 """
 
 from __future__ import annotations

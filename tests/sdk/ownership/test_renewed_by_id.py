@@ -47,6 +47,14 @@ def test_reuse_of_the_object_after_a_loss_keeps_the_renewal(holdfast_sync_sim, f
     assert worker.check(lock_id)
 
 
+def test_max_duration_leaves_a_lock_that_may_be_renewed_by_its_token(holdfast_sync_sim, first, worker):
+    lock = first.lock("a", ttl=TTL_S, renew=False, max_duration=2).acquire()
+    token = lock.token
+    holdfast_sync_sim.advance(TTL_S / 2)
+    assert not lock.held
+    assert worker.check("a", token)
+
+
 def test_release_by_id_after_the_first_deadline_frees_the_lock_at_once(holdfast_sync_sim, first, worker):
     _, lock_id = renewed(first.lock("a", ttl=TTL_S, renew=False), worker)
     holdfast_sync_sim.advance(2 * TTL_S)

@@ -30,7 +30,7 @@ _LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=T
 _RETRIED_WITH_NEW_KEY: Final = (AgentMsg.ACQUIRE, AgentMsg.LOOK, AgentMsg.GET)
 """The requests that are sent again if their key was rejected and the key file has a new one."""
 
-Step = Coroutine[Any, Any, object]
+Step = Coroutine[Any, Any, None]
 
 
 def extra_timeout_ms(kind: int, body: bytes) -> int:
