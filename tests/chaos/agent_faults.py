@@ -47,7 +47,7 @@ async def _end_agent(scene: Scene, number: signal.Signals) -> None:
     agent, began, exited_at = scene.agent(), now(), 0.0
     try:
         await asyncio.to_thread(agent.end, number)
-        exited_at = now()
+        began, exited_at = agent.signalled_at, now()
         # Often the next one is there while leases last, so that locks are claimed.
         await scene.pause(0.0, scene.chance.choice((0.0, 3.0)))
         await asyncio.to_thread(agent.start)

@@ -16,6 +16,7 @@ from holdfast.cluster import ServerProcess
 from loadtests.harness.relays import Relays
 
 from .cluster import ChaosCluster
+from .events import now
 
 ANSWER_S: Final = 30.0
 LISTENS: Final = "the agent listens"
@@ -38,6 +39,8 @@ class Agent:
         self.routers = dict(enumerate(cluster.urls.removeprefix("holdfast://").split(","), 1))
         """The routers' addresses by their host number in ``links``, where the agent is the hub."""
         self.links = Relays(len(self.routers), self.routers)
+        self.signalled_at = 0.0
+        """The time just before the latest signal that ended the agent."""
         self.granted = self.granted_here = 0
         """The grant counts that the agent's processes reported shortly before they exited."""
 
@@ -76,6 +79,7 @@ class Agent:
 
     def end(self, number: signal.Signals) -> None:
         self._count()
+        self.signalled_at = now()
         self.process.signal(number)
         code = self.process.wait(time.monotonic() + ANSWER_S)
         if code != (-number if number == signal.SIGKILL else 0):

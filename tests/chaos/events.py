@@ -16,6 +16,10 @@ import msgspec
 
 REDIS_PY = "redis-py"
 """The way of the acquires that set a Redis key."""
+LONG = "long TTL"
+"""The way of the acquires whose lease outlasts the run."""
+LENT = "renewed by LockID"
+"""The way of the acquires to which another client gives such a lease."""
 LISTENING_S = 0.1
 """The pause between two ``Silent`` events of a holder."""
 
@@ -92,6 +96,8 @@ class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):
     """The window of a job that this acquire runs."""
     finishes: bool = False
     """Whether this release also records that the work is done."""
+    by_id: bool = False
+    """Whether this release uses the LockID instead of the lock object."""
 
 
 class Returned(msgspec.Struct, frozen=True, tag="returned", omit_defaults=True):

@@ -41,6 +41,7 @@ class Call:
     ends_with_process: bool = False
     window: float = 0.0
     finishes: bool = False
+    by_id: bool = False
     silences: list[float] = field(default_factory=list)
     """The times at which the holder found that no loss had been reported."""
 
@@ -65,6 +66,12 @@ class History:
     killed: dict[str, float] = field(default_factory=dict)
     """The time at which each killed process was killed."""
     absences: list[Absent] = field(default_factory=list)
+    outages: list[tuple[float, float]] = field(default_factory=list)
+    """The start and the end of each fault or change of the service."""
+    pauses: list[tuple[float, float]] = field(default_factory=list)
+    """The periods in which a client process was paused."""
+    starved: list[tuple[float, float]] = field(default_factory=list)
+    """The periods in which the service was slow because the machine was starved of CPU time."""
 
     def __call__(self, event: Event) -> None:
         """Add an event. The events of one process must be added in the order in which they were written."""
@@ -75,6 +82,7 @@ class History:
                     capacity=event.capacity, hold=event.hold, token=event.token, tries=event.tries, takes=event.takes,
                     now=event.now, agent=event.agent, renews=event.renews, way=event.way,
                     ends_with_process=event.ends_with_process, window=event.window, finishes=event.finishes,
+                    by_id=event.by_id,
                 )  # fmt: skip
             case Returned():
                 call = self.calls[event.id]

@@ -9,10 +9,12 @@
 6. An acquire of a free lock is not refused.
 7. A holder that waits for notifications learns of its loss no later than when another client gets the lock.
 8. Work whose ``done`` was acknowledged is not started again.
+9. A released lock with a long lease becomes free (see ``releases``).
 
 Agents have the documented exceptions. The locks of a killed process are free immediately. A name that is delegated to
 an agent may be unavailable while a fault makes the agent unresponsive, and so may a name that was held through a killed
-agent. If an agent exits during an acquire, the SDK resends it, and the agent's own request may be granted as well.
+agent. If an agent exits during an acquire, the SDK resends it. The agent's own request may be granted as well, but only
+if the agent was killed or could not reach the service.
 
 A router that must recall an agent or a negative cache before it creates a Redis key first holds the name itself. A read
 may show that hold, which has its own metadata, only if an acquire of a Redis client explains it.
@@ -28,9 +30,10 @@ from math import inf
 from holdfast_common.protocol.limits import DELEGATED_TOKENS_MAX
 from holdfast_router.operations.redis_keys.procedure import RECALL_METADATA
 
-from .events import LISTENING_S, REDIS_PY, Absent, Mode, Op, Outcome, Shown
+from .events import LENT, LISTENING_S, LONG, REDIS_PY, Absent, Mode, Op, Outcome, Shown
 from .history import Call, History, believed_until
 from .linearizable import Grant, Read, fault_in
+from .releases import is_orphan_of_shutdown, released_is_free, unclean_exits
 
 RECALL = RECALL_METADATA.decode()
 """The ``Shown.call`` of the hold that a router replaces with a Redis key."""
@@ -79,9 +82,11 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
     yield from _losses_reported(beliefs)
     yield from _done_once(beliefs)
     yield from _grants_kept(beliefs, calls, forced)
+    if calls[0].way in (LONG, LENT):
+        yield from released_is_free(calls, history)
     closed = list(_closed_by_agents(calls, beliefs, history.absences))
     claimed = [(belief.acquire.ended, belief.closed_until_s) for belief in beliefs if belief.closed_until_s > -inf]
-    resent = [belief.acquire for belief in beliefs if _exits_during(belief.acquire, history.absences)]
+    resent = [belief.acquire for belief in beliefs if _exits_during(belief.acquire, history)]
     yield from _free_is_free(calls, closed + claimed + [(call.began, call.ended + CLOSED_S) for call in resent])
     name, capacity = calls[0].name, max(call.capacity for call in calls)
     # A delegated hold does not say who holds, so such a read has no place in the order.
@@ -90,7 +95,7 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
         if len(read.shown) > 1 or not _meets(read, closed):
             yield f"{read} showed a delegated hold that no absent agent can have had"
     calls = [call for call in calls if call.id not in vague]
-    yield from _no_effect_of_failures(calls, history.absences)
+    yield from _no_effect_of_failures(calls, history)
     fault = fault_in(_grants(beliefs, calls, forced), list(_reads(calls)), capacity)
     if fault:
         yield f"{name!r} is not linearizable: {fault}"
@@ -118,6 +123,8 @@ def _beliefs(calls: list[Call], history: History) -> list[Belief]:
 def _closed_until(acquire: Call, release: Call | None, absences: list[Absent]) -> float:
     """Return how long a lock that was reclaimed after an agent's kill may stay unavailable: until the old lease
     expires."""
+    if acquire.way in (LONG, LENT):
+        return inf  # The ninth rule decides.
     if not acquire.agent or release is None:
         return -inf
     kills = [absent for absent in absences if absent.killed and absent.agent == acquire.agent]
@@ -251,7 +258,7 @@ def _misses(read: Call, grant: Call) -> bool:
     )
 
 
-def _no_effect_of_failures(calls: list[Call], absences: list[Absent]) -> Iterator[str]:
+def _no_effect_of_failures(calls: list[Call], history: History) -> Iterator[str]:
     acquires = {call.id: call for call in calls if call.op == Op.ACQUIRE}
     later_tokens: dict[str, set[int]] = {}
     for read in calls:
@@ -266,14 +273,15 @@ def _no_effect_of_failures(calls: list[Call], absences: list[Absent]) -> Iterato
                 yield f"{acquire} ({acquire.error}) failed for certain, but {read} showed it under token {shown.token}"
             elif acquire.granted and acquire.token < shown.token:
                 later_tokens.setdefault(acquire.id, set()).add(shown.token)
-                if len(later_tokens[acquire.id]) > len(_exits_during(acquire, absences)):
+                if len(later_tokens[acquire.id]) > len(_exits_during(acquire, history)):
                     yield f"{acquire} was granted again, under token {shown.token}, as {read} showed"
+            elif is_orphan_of_shutdown(history, acquire, shown.token, read):
+                yield f"the shutdown of its agent left token {shown.token} of {acquire} behind, as {read} showed"
 
 
-def _exits_during(acquire: Call, absences: list[Absent]) -> list[Absent]:
+def _exits_during(acquire: Call, history: History) -> list[Absent]:
     """Return the exits of its agent that may have left a request of this acquire behind."""
-    exits = (each for each in absences if each.exited_at and each.agent == acquire.agent)
-    return [each for each in exits if _meets(acquire, [(each.began, each.exited_at)])]
+    return unclean_exits(history, acquire.agent, acquire.began, acquire.ended)
 
 
 def _is_recall_for(acquire: Call, shown: Shown, read: Call) -> bool:

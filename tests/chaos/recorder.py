@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import count
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import holdfast
 from holdfast.errors import LockTimeout, Rejected, Unavailable
@@ -14,6 +14,8 @@ from .events import Believed, Called, Event, Mode, Op, Outcome, Returned, Shown,
 
 if TYPE_CHECKING:
     from .fronts import FrontLock
+
+T = TypeVar("T")
 
 LOCAL_TIMEOUT_S = 0.45
 """The extra time after which the SDK ends a wait itself if the service has not reported a timeout."""
@@ -161,7 +163,7 @@ class Recorder:
     async def release(self, grant: Grant, client: holdfast.Client | None = None) -> None:
         """Release the lock and record the call. If ``client`` is given, release the lock by its LockID."""
         self.look(grant)
-        call = self._about(grant, Op.RELEASE)
+        call = self._about(grant, Op.RELEASE, by_id=client is not None)
         asked = grant.lock.release() if client is None else client.release(grant.lock_id)
         await self._answered(call, asked, definite=client is not None)
 
@@ -183,6 +185,15 @@ class Recorder:
         await self._answered(call, grant.lock.renew(), definite=False)
         self.look(grant)
 
+    async def renew_by_id(self, client: holdfast.Client, grant: Grant, ttl: float) -> float:
+        """Renew a lock by its LockID, record the call, and return the time until which ``client`` may rely on it."""
+        call, began = self._about(grant, Op.RENEW), now()
+        return began + await self._answered(call, client.renew(grant.lock_id, ttl), definite=False)
+
+    def relies(self, grant: Grant, until_s: float) -> None:
+        """Record that a client without the lock object still relies on the grant."""
+        self.write(Believed(grant.call, now(), until_s))
+
     async def check(self, client: holdfast.Client, grant: Grant) -> bool:
         call = self._about(grant, Op.CHECK)
         try:
@@ -193,7 +204,8 @@ class Recorder:
         self.write(Returned(call, now(), Outcome.OK, token=grant.token, holds=holds))
         return holds
 
-    async def get(self, client: holdfast.Client, name: str, *, cache: bool = False) -> None:
+    async def get(self, client: holdfast.Client, name: str, *, cache: bool = False) -> bool:
+        """Read a lock, record the call, and return whether the lock is held."""
         call = self._new()
         self.write(Called(call, Op.GET, name, now()))
         try:
@@ -203,27 +215,29 @@ class Recorder:
             raise
         shown = tuple(_shown(holder, info.capacity) for holder in info.holders)
         self.write(Returned(call, now(), Outcome.OK, shown=shown))
+        return bool(shown)
 
     async def force(self, client: holdfast.Client, name: str, *, at_once: bool) -> None:
         call = self._new()
         self.write(Called(call, Op.FORCE, name, now(), takes=True, now=at_once))
         await self._answered(call, client.force_release(name, reason="chaos", now=at_once), definite=True)
 
-    async def _answered(self, call: str, asked: Awaitable[object], *, definite: bool) -> None:
+    async def _answered(self, call: str, asked: Awaitable[T], *, definite: bool) -> T:
         """Await a call and record its outcome. If ``definite`` is true, a rejection means that the call never takes
         effect."""
         try:
-            await asked
+            result = await asked
         except BaseException as error:
             self._failed(call, error, outcome_of(error) if definite else Outcome.UNKNOWN)
             raise
         self.write(Returned(call, now(), Outcome.OK))
+        return result
 
-    def _about(self, grant: Grant, op: Op, *, finishes: bool = False) -> str:
+    def _about(self, grant: Grant, op: Op, *, finishes: bool = False, by_id: bool = False) -> str:
         call = self._new()
         self.write(Called(
             call, op, grant.name, now(), grant.mode, grant.permits, grant.capacity, grant.call, grant.token,
-            finishes=finishes,
+            finishes=finishes, by_id=by_id,
         ))  # fmt: skip
         return call
 

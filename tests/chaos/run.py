@@ -33,8 +33,10 @@ from .judge import violations
 from .keeping import Keeping, check_keeping
 from .nemesis import Nemesis, Span
 from .network import Network
+from .process_faults import stop_client
 from .recipes import JOB, ORDERS
 from .recorder import Recorder, Wish
+from .releases import stalls
 from .scene import READY_S
 from .services import ServiceCluster
 from .sets import Set, SetStore
@@ -292,7 +294,12 @@ class _Run:
 
     def _judge(self) -> None:
         report, history = self._report, History.of(read_events(self._workers.histories()))
-        report.history = history
+        report.history, history.starved = history, stalls(history, self._starvation.periods)
+        for span in report.spans:
+            if Lane(span.lane) in (Lane.NODES, Lane.ROUTERS, Lane.SLOTS):
+                history.outages.append((span.began, span.ended or report.ended))
+            elif span.fault == stop_client.__name__:
+                history.pauses.append((span.began, span.ended or report.ended))
         report.violations += violations(history)
         store = SetStore(self._workers.store)
         for name in Set:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from .events import LENT, LONG
 from .faults import CHANGES, CHILDREN, FAILURES, Fault, Lane, Need
 from .keep import keep
 from .machine import needs
@@ -40,10 +41,20 @@ def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: 
     assert len({span.fault for span in report.spans}) >= 5
     assert report.added[Set.GUARDED] > 0
     ways = {f"{way}{through}" for way in ("listening", "claim", "once") for through in ("", " through an agent")}
-    assert set(report.history.ways()) == {"hold", "resumable hold", "attach", "redis-py", *ways}
+    assert set(report.history.ways()) == {"hold", "resumable hold", "attach", "redis-py", LONG, LENT, *ways}
     assert report.by_agents > report.local > 0
     assert all(report.coverage.grants.values()), report.coverage
     assert report.keeping.kept or report.keeping.starved, report.keeping
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+def test_restarts_of_an_agent_leave_no_lock_behind(tmp_path: Path) -> None:
+    """No fault of the service excuses anything in this run."""
+    faults = tuple(fault for fault in FAILURES if fault.name == "term_agent")
+    report = make(Plan(40, SEED, tmp_path / "chaos", workers=1, agents=1, faults=faults), _silent)
+    assert report.violations == []
 
 
 @pytest.mark.long

@@ -11,12 +11,14 @@ import threading
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import holdfast.sync
 
 from .awaitable import awaitable
-from .events import Added, EventFile
+from .events import LENT, LONG, Added, EventFile
+from .long_holders import LongHolder
 from .recipes import RecipeCaller
 from .recorder import Recorder
 from .sets import Set, SetStore
@@ -41,10 +43,16 @@ def callers(
         with closing(SetStore(options.store)) as store:
             await Adder(client, recorder, chance(name), stopping, store, name, added).run()
 
+    async def hold_long(way: str) -> None:
+        connect = partial(holdfast.connect, options.routers, timeout=TIMEOUT_S, lazy=True)
+        async with connect() as other, connect() as renewer:
+            await LongHolder(client, other, renewer, recorder, chance(way), stopping).run(way)
+
     for number in range(options.callers):
         caller = Caller(client, recorder, chance(number), stopping, options.agents)
         yield caller.run_at_home() if options.agent and number % 2 == 0 else caller.run()
     yield from map(add, Set)
+    yield from map(hold_long, (LONG, LENT))
     yield Listener(client, recorder, chance("listener"), stopping).run()
     yield RecipeCaller(client, recorder, chance("recipes"), stopping).run()
 
@@ -83,6 +91,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--agent", type=int, required=True, help="the number of its own; 0 for none")
     parser.add_argument("--blocking", action="store_true", help="use holdfast.sync instead of the asyncio client")
     parser.add_argument("--agents", type=int, required=True, help="how many the run has")
+    parser.add_argument("--routers", required=True, help="the URL of the routers, for clients that use no agent")
     return parser.parse_args()
 
 

@@ -145,7 +145,7 @@ class Workers:
         history = self.directory / f"worker-{number}.jsonl"
         arguments = [module, "--number", str(number), "--seed", self._seed]
         arguments += ["--callers", str(self._callers), "--history", str(history), "--store", str(self.store)]
-        arguments += ["--agent", str(agent), "--agents", str(len(self.agents))]
+        arguments += ["--agent", str(agent), "--agents", str(len(self.agents)), "--routers", self._url]
         arguments += ["--blocking"] if kind in (Kind.BLOCKING, Kind.AGENT) else []
         environment = ["env", f"HOLDFAST_URL={url}", f"HOLDFAST_API_KEY={self._api_key}"]
         environment += [f"{name}={value}" for name, value in self._fronts.items()]
