@@ -71,6 +71,10 @@ def released_is_free(calls: list[Call], history: History) -> Iterator[str]:
     acquire, release = calls[0], next((call for call in calls if call.op == Op.RELEASE), None)
     if release is None:
         return
+    renewed_at = max((call.ended for call in calls if call.op == Op.RENEW), default=acquire.ended)
+    exits = ((each.began, each.exited_at) for each in _exits(history, acquire.agent))
+    if release.by_id and _overlaps(exits, acquire.began, renewed_at):
+        return  # A new agent cannot hand over a lock that was renewed after the old one had stopped.
     for read in calls:
         is_shown = read.began > release.ended and any(shown.token == acquire.token for shown in read.shown)
         if is_shown and _must_be_free(acquire, release, read.began, history):

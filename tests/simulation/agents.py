@@ -249,6 +249,8 @@ class Machine:
             await ended.wait()
         for process in [*self.agent.processes.values()]:
             process.on_agent_shutdown()
+        for ask in self.watch.asked.values():
+            ask.has_left_agent |= ask.process is self.process
         self.link.upstream.idle_locks.close()
         if any(0 < group.level < DELEGATING_LEVEL for group in self.link.core.groups.values()):
             self._excuse_all()  # Such a group has no operation with which an agent passes its locks on.
@@ -494,8 +496,12 @@ class Program:
     async def lend(self, step: Step) -> None:
         """Acquire a lock that another client renews by its LockID."""
         await self._acquire(self._ask(step, renews=False))
+        self._link.core.watch_losses()  # A real program's read of the LockID does this.
         await self._watch.long_leases.lend(self._asks[-1], step)
         if step.number == Ending.EXIT:
+            # A kill prevents the hand-over if the agent's own deadline may not have passed, or a new agent lacks it.
+            ask = self._asks[-1]
+            ask.runs_out |= not step.flag or ask.has_left_agent
             self._exit(keeps_sockets=False)
 
     async def hang(self, step: Step) -> None:

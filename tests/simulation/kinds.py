@@ -57,8 +57,8 @@ def _locks(seed: int) -> Plan:
 
 
 def _releases(seed: int) -> Plan:
-    plan = draw_changing_plan(seed, has_recipes=False) if _is_drawn(seed, "changes", 0.15) else _small(seed, 0.0)
-    return with_long_holders(plan)
+    # These plans change no groups, because a long lease that is left behind would pin its slot.
+    return with_long_holders(_small(seed, recipes=0.0))
 
 
 def _recipes(seed: int) -> Plan:

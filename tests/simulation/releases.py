@@ -6,6 +6,8 @@
 
 The first and the last rule do not apply if the first client has died, or if its agent was killed, was replaced while it
 was suspended, or could not reach the service as it shut down (``Ask.runs_out``). Below level 3, nothing is handed over.
+Nor is a lock that is broken, or renewed after its agent has stopped. Below level 5, a new agent cannot release a lock
+that was renewed by its LockID.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import holdfast
 from holdfast.errors import LockLost, LockTimeout, NotHeld
 from holdfast_agent.core import SWEEP_MS
 from holdfast_common.protocol.frames import SDK_HELD
-from holdfast_common.protocol.levels import DELEGATING_LEVEL
+from holdfast_common.protocol.levels import DELEGATING_LEVEL, HARDENED_LEVEL
 from holdfast_shard.machine.table.rows import DelegatedHold, Hold
 from tests.simulation.callers import Grant, clocks
 from tests.simulation.failures import NoProgress
@@ -101,14 +103,14 @@ class Releases:
                     await self._client.get(name)  # An agent may keep a released lock until it is recalled.
         return False
 
-    def expect_free(self, ask: Ask) -> None:
+    def expect_free(self, ask: Ask, *, needs_same_agent: bool = False) -> None:
         """Check that a lock becomes free. Call this just before its release."""
         token = ask.lock._hold.token
 
         async def check() -> None:
             if await self._await_hold(ask, token, lambda hold: hold is None):
                 self._world.count("state: long lease freed by its release")
-            elif not _is_excused(ask):
+            elif not (_is_excused(ask) or (needs_same_agent and ask.has_left_agent)):
                 text = f"{ask.who} has released {ask.lock.name} (token {token}), which is still held"
                 self._watch.violate(FREED, text)
 
@@ -118,15 +120,15 @@ class Releases:
         """Pass the LockID of a new grant on, and end as the step says. This runs in the first client."""
         lock, grant = first.lock, Grant(step.name, self._machine.process)
         grant.token, grant.id = lock.token, lock.id
-        hands_over = self._watch.levels[self._watch.group_of(step.name)] >= DELEGATING_LEVEL
+        level = self._watch.levels[self._watch.group_of(step.name)]
         is_over = asyncio.Event()
-        self._spawn(lambda: self._borrow(first, grant, step, is_over, hands_over=hands_over))
+        self._spawn(lambda: self._borrow(first, grant, step, is_over, hands_over=level >= DELEGATING_LEVEL))
         try:
             await asyncio.sleep(step.ttl + (SWEPT_S if step.flag else 0.0))
             # A reclaim from a new agent may have extended the first client's own deadline.
             if step.number == Ending.RELEASE or lock.held:
                 grant.lost = True
-                self.expect_free(first)
+                self.expect_free(first, needs_same_agent=level < HARDENED_LEVEL)
                 self._world.count("state: renewed lock released by its first client")
                 await lock.release()
             elif step.number == Ending.REUSE and grant.held:
@@ -142,6 +144,7 @@ class Releases:
     async def _borrow(self, first: Ask, grant: Grant, step: Step, is_over: asyncio.Event, *, hands_over: bool) -> None:
         if not await self._renew(grant, f"renewer of {first.who}"):
             return
+        hands_over &= not first.has_left_agent
         if step.number == Ending.BREAK:
             first.is_told = False  # The first client must not confirm the break, because the renewer is not notified.
             with contextlib.suppress(*TROUBLE):

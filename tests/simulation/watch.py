@@ -94,6 +94,8 @@ class Ask:
         """Whether other clients are unable to free the lock before its holder has been notified."""
         self.runs_out = False
         """Whether the lock can be freed only by expiry, because the client that held it is gone."""
+        self.has_left_agent = False
+        """Whether an agent has shut down since the call began."""
         self.has_died = False
         """Whether its program has ended, although the simulated process that ran it lives on."""
         self.report: LossReport | None = None
