@@ -187,4 +187,5 @@ class Releases:
 
 
 def _is_excused(ask: Ask) -> bool:
-    return ask.runs_out or not ask.process.alive
+    # After a restart of the agent, only the program can deliver a release or a hand-over.
+    return ask.runs_out or not ask.process.alive or (ask.has_died and ask.has_left_agent)
