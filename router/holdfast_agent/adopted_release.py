@@ -1,4 +1,4 @@
-"""The release of a lock that a process has reclaimed from a previous agent.
+"""The release of a lock that a process has reclaimed from a previous agent, or that this agent has forgotten.
 
 The group frees such a lock at once only for the agent that has taken it over with a SETTLE. But a previous agent that
 has received the release may have granted the lock to another process, and a SETTLE would take it from that process. So

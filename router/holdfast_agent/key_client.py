@@ -16,8 +16,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, Unavailable
 from holdfast_common.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, AgentMsg, Granted, Held
-from holdfast_common.protocol.frames import RELEASED_ON_BEHALF, Kind, Options, encode
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.frames import Kind, Options, encode
 from holdfast_common.protocol.messages import Msg, Welcome
 
 from .idle import IdleLocks
@@ -102,13 +101,6 @@ class Upstream:
     def is_cached_free(self, name: str) -> bool:
         """Return whether the negative cache shows the lock as free. Return False if the API key has been rejected."""
         return self.idle_locks.is_key_accepted and self.cache.is_cached_free(name)
-
-    def release_handed_over(self, name: str, token: int) -> None:
-        """Release a lock that this agent no longer manages, like any other caller that has its LockID."""
-        core = self.core
-        core.check_permission(Kind.RELEASE, name, None)
-        if core.ready and core.group_of(name).level >= HARDENED_LEVEL:
-            Call(core, NullWaiter(), int(Kind.RELEASE), name, token, lease=RELEASED_ON_BEHALF)
 
     def release_when_due(self, release: SavedRelease) -> None:
         self._releases[release] = None
