@@ -15,11 +15,20 @@ from holdfast.core.client import ClientCore
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
-from holdfast.errors import LockLost, Rejected
+from holdfast.errors import HoldfastError, LockLost, Rejected
 from holdfast_common.protocol.agent import ClaimedHold
 from holdfast_common.protocol.frames import RELEASED_BY_HOLDER, SDK_HELD, Kind, Loss, Reason, Status
 from holdfast_common.protocol.levels import DELEGATING_LEVEL
 from holdfast_common.protocol.limits import DELEGATED_TTL_MS_MAX
+
+
+class _Unawaited:
+    """The caller of a write whose outcome is not needed. A batch may drop a write that has no caller at all."""
+
+    def on_response(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None: ...
+    def on_error(self, kind: int, error: HoldfastError) -> None: ...
 
 
 class AdoptedRelease(NullWaiter):
@@ -45,17 +54,20 @@ class AdoptedRelease(NullWaiter):
         self._send(Kind.CHECK if self._needs_settle else Kind.RELEASE)
 
     def _send(self, kind: Kind) -> None:
-        grant, self._kind = self._grant, kind
-        call = partial(Call, self._core, self, int(kind), grant.name, grant.token)
-        if kind == Kind.RELEASE:
-            if self._needs_settle:  # Both share a batch, so that this agent cannot stop between them.
-                Call(self._core, NullWaiter(), int(Kind.SETTLE), grant.name, grant.token, lease=SDK_HELD)
-            reason, options = self._core.group_of(grant.name).loss_report(self._loss)
-            # A previous agent that still runs may grant any other lock locally when the process exits.
-            flag = RELEASED_BY_HOLDER if grant.ttl_ms > DELEGATED_TTL_MS_MAX or not grant.renews else 0
-            call(options, lease=flag, wait_ms=reason, trace=self._trace)
+        core, grant, self._kind = self._core, self._grant, kind
+        name, token, group = grant.name, grant.token, core.group_of(grant.name)
+        if kind == Kind.CHECK:
+            Call(core, self, int(kind), name, token)
+            return
+        if self._needs_settle:  # It shares a batch with the release, so that this agent cannot stop between them.
+            group.writes.call(_Unawaited(), int(Kind.SETTLE), name, SDK_HELD, token)
+        reason, options = group.loss_report(self._loss)
+        # A previous agent that still runs may grant any other lock locally when the process exits.
+        flag = RELEASED_BY_HOLDER if grant.ttl_ms > DELEGATED_TTL_MS_MAX or not grant.renews else 0
+        if core.closing:  # The client refuses new calls, but still sends its last batches.
+            group.writes.call(_Unawaited(), int(kind), name, flag, token, 0, reason, options)
         else:
-            call()
+            Call(core, self, int(kind), name, token, options, lease=flag, wait_ms=reason, trace=self._trace)
 
     def set_result(self, result: Any, /) -> None:
         """Send the next operation, or respond to the process."""

@@ -41,6 +41,8 @@ SAVED = {
     "stream-beside-node-in-first-slow-sync": "a stream stays open on slow disks although an unrelated leader is silent",
     "sole-voter-commits-as-it-is-created": "replicas agree although a new one applies an entry in its first iteration",
     "reset-in-repeated-write": "replicas agree although a reset cuts off the first copy of a repeated write",
+    "agent-stops-during-adopted-release": "a release takes effect although the next agent stops just after its check",
+    "release-after-hand-over-to-next-agent": "the first client frees a lock that was renewed between two agents",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 

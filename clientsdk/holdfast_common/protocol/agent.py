@@ -127,6 +127,8 @@ class TracedRelease(Release, array_like=True, gc=False):
     traced: msgspec.Raw = msgspec.Raw()
     loss: Loss | None = None
     """The loss that the process reports, if it has lost the lock. Agents up to 0.6.0 ignore it."""
+    renews: bool = True
+    """The ``renews`` of the lost lock's acquire, which the agent may have forgotten."""
 
 
 class TracedLeaseQuery(LeaseQuery, array_like=True, gc=False):
