@@ -64,6 +64,9 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
+# gRPC and urllib would reach even a cluster on this machine through the shell's proxy.
+load bench compare extent recipes load-soak measure chaos failover zones: export no_proxy := 127.0.0.1,localhost,::1,$(or $(no_proxy),$(NO_PROXY))
+
 ##@ Everyday
 .PHONY: up test check fmt docs load bench clean
 
@@ -180,14 +183,17 @@ redis-suites: .venv/installed .venv/redis-suites/installed  ## Run the lock test
 	$(BIN)/python -m tests.redis_suites .venv/redis-suites $(SUITES)
 
 ##@ Faults and random inputs
-.PHONY: sim chaos failover zones soak mutants fuzz
+.PHONY: search sim chaos failover zones soak mutants fuzz
+
+MINUTES ?= 10
+search: .venv/installed  ## Try the model, the Hypothesis tests and the simulator with new seeds, and print how to replay a failure (default: MINUTES=10)
+	$(BIN)/python -m tests.search --minutes $(MINUTES)
 
 SEEDS ?= 10000
 FIRST ?= 0
 sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=0; example: KIND=changes)
 	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) --first $(FIRST) $(if $(KIND),--kind $(KIND))
 
-MINUTES ?= 10
 chaos: .venv/installed $(BUILD)  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
 	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(CHAOS)
 

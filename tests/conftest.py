@@ -12,13 +12,17 @@ import sys
 from collections.abc import AsyncIterator, Generator
 from typing import Any
 
-import hypothesis
 import pytest
 
 from holdfast.cluster import LocalCluster
+from tests.support.environment import isolate
 from tests.support.optional import require
 from tests.support.preloaded import Popen
 from tests.support.steady_clock import steady_clocks
+
+pytest_plugins = ["tests.support.seeds"]
+
+isolate()
 
 # grpc reads this variable on import. With fork support, a child that is forked to start a server restarts gRPC's
 # threads before exec. Occasionally such a thread finds its descriptors already closed and aborts the child.
@@ -33,10 +37,6 @@ if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# A Hypothesis example must not fail just because the machine is busy.
-hypothesis.settings.register_profile("any speed", hypothesis.settings.default, deadline=None)
-hypothesis.settings.load_profile("any speed")
-
 # A test that needs the history passes history_size. The others save the start of a recorder for each node.
 LocalCluster.history_size = 0
 
@@ -45,6 +45,12 @@ FULL_COLLECTION_AFTER = 100
 
 if sys.platform == "linux":
     subprocess.Popen = Popen  # type: ignore[misc]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Hide the cluster that ``make up`` may be running, which clients would find in the user's state folder."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import signal
 import subprocess
 import sys
@@ -14,6 +13,7 @@ import pytest
 from holdfast.errors import LockTimeout
 from holdfast_agent.callers import is_memory_gone, open_pagemap
 from tests.support.polling import wait_until
+from tests.support.seeds import unique_text
 from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
@@ -36,7 +36,7 @@ FORK_WHILE_LISTENING = "lock.lost.wait(0.3); os.fork() or time.sleep(600)"
 
 @pytest.fixture
 def name():
-    return f"exec/{secrets.token_hex(4)}"
+    return f"exec/{unique_text()}"
 
 
 @contextlib.contextmanager

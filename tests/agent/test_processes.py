@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import os
-import secrets
 import shutil
 import signal
 import socket
@@ -29,6 +28,7 @@ from holdfast_common.protocol.frames import Options, Reason
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection, pack
 from tests.support.polling import wait_until
+from tests.support.seeds import unique_text
 from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
 
@@ -42,7 +42,7 @@ SOON_S = 10.0
 
 @pytest.fixture
 def name() -> str:
-    return f"agent/{secrets.token_hex(4)}"
+    return f"agent/{unique_text()}"
 
 
 @contextlib.contextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import secrets
 import signal
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from holdfast.core.agent.client import AgentCore
 from holdfast.errors import AlreadyHeld, ClientClosed, InvalidArgument, LockLost, LockTimeout, Unavailable
 from holdfast_common.protocol.frames import Reason
 from tests.support.polling import until
+from tests.support.seeds import unique_text
 from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
 from tests.system.released.checkout import check_out, environment_of
@@ -34,7 +34,7 @@ SOON_S = 10
 
 @pytest.fixture
 def name():
-    return f"tasks/{secrets.token_hex(4)}"
+    return f"tasks/{unique_text()}"
 
 
 @pytest.fixture(scope="module")

@@ -176,7 +176,7 @@ def test_release_by_stale_id_does_not_affect_new_holder(client, operator):
 def test_lock_delay_stays_in_effect_after_the_agent_closes_its_idle_connection(service, operator, tmp_path):
     program = tmp_path / "impatient"
     program.write_text(
-        f"#!{sys.executable}\nimport holdfast_agent.server, holdfast.cli\n"
+        "#!/usr/bin/env python\nimport holdfast_agent.server, holdfast.cli\n"
         "holdfast_agent.server.KEY_IDLE_S = 0.05\nraise SystemExit(holdfast.cli.main())"
     )
     program.chmod(0o700)
@@ -478,6 +478,7 @@ def test_a_call_interrupted_at_any_moment_leaves_nothing_held(shared: RunningAge
 def test_a_signal_handler_may_use_locks_in_the_middle_of_a_call(shared: RunningAgent) -> None:
     program = """
 import random, signal
+random.seed(0)
 import holdfast.sync
 
 handled = 0

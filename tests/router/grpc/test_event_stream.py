@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast
@@ -19,6 +18,7 @@ from holdfast_common.protocol.frames import LockView
 from holdfast_router.http import event_stream
 from holdfast_router.operations.requests import LockState
 from holdfast_router.operations.streams import WatchStream
+from tests.support.seeds import unique_text
 
 FREE = LockState(name="a", held=False, holder_count=0, waiters=0, capacity=0, closed_ms=0, holders=[])
 
@@ -44,7 +44,7 @@ async def states(response: httpx.Response) -> AsyncIterator[LockState]:
 
 
 async def test_watch_sends_current_state_and_every_change(service: LocalCluster, sdk: holdfast.Client) -> None:
-    name = f"sse/{secrets.token_hex(4)}/ü?&"
+    name = f"sse/{unique_text()}/ü?&"
     async with watching(service, name=name) as response:
         assert (response.status_code, response.headers["content-type"]) == (200, "text/event-stream; charset=utf-8")
         shown = states(response)
@@ -57,7 +57,7 @@ async def test_watch_sends_current_state_and_every_change(service: LocalCluster,
 async def test_prefix_watch_works_and_invalid_watch_gets_error_response(
     service: LocalCluster, sdk: holdfast.Client
 ) -> None:
-    stem = f"sse/{secrets.token_hex(4)}/"
+    stem = f"sse/{unique_text()}/"
     async with sdk.lock(f"{stem}1"), watching(service, prefix=stem) as response:
         assert (await anext(states(response))).name == f"{stem}1"
     for query, status in (({}, 400), ({"name": "a", "prefix": "b"}, 400), ({"name": ""}, 400), ({"other": "a"}, 400)):

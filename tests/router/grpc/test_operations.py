@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from typing import Any
 
 import grpc
@@ -17,12 +16,13 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1.types_pb2 import END_REASON_FORCED, LOCK_MODE_PERMITS, LOCK_MODE_SHARED, GrantRef, Lock, LostLock
 from tests.router.grpc.calling import Api, refused
+from tests.support.seeds import unique_text
 
 
 @pytest.fixture
 def name() -> str:
     """Return a unique lock name with characters that need escaping."""
-    return f"orders/{secrets.token_hex(4)}/ü {{7}} ?&%/.."
+    return f"orders/{unique_text()}/ü {{7}} ?&%/.."
 
 
 def seconds(value: float) -> Duration:
@@ -118,7 +118,7 @@ async def test_force_release_and_steal_take_lock_from_holder(api: Api, sdk: hold
 
 
 async def test_lock_list_is_paginated(api: Api) -> None:
-    prefix = f"list/{secrets.token_hex(4)}/"
+    prefix = f"list/{unique_text()}/"
     names = {f"{prefix}{number}" for number in range(7)}
     for name in names:
         await api.acquire(name)

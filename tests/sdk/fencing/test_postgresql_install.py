@@ -227,7 +227,7 @@ def test_invalid_schema_name_is_refused(owner, schema):
 def test_documented_command_fails_if_it_cannot_install(url, owner):
     owner.execute("DROP SCHEMA worker")
     command = re.search(r"^python( -m holdfast\.fencing .*)psql(.*)", PAGE, re.MULTILINE)
-    line = f"{sys.executable}{command[1]}{program('psql')}{command[2]} {url_of('worker', url)}"
+    line = f"python{command[1]}{program('psql')}{command[2]} {url_of('worker', url)}"
     done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode != 0
     assert "permission denied" in done.stderr

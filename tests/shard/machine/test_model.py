@@ -5,8 +5,6 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from hypothesis import Phase, given, settings
-from hypothesis import strategies as st
 
 from tests.shard.machine.comparison import TRACES, agree, drawn
 from tests.shard.machine.traces import (
@@ -20,8 +18,7 @@ from tests.shard.machine.traces import (
     trace,
 )
 
-# Shrinking is disabled: Hypothesis would only shrink the seed, while a trace gets shorter by dropping steps.
-run = settings(deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generate])
+pytestmark = pytest.mark.seeded
 
 
 @pytest.mark.parametrize(
@@ -41,20 +38,15 @@ run = settings(deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generat
         pytest.param(pauses_trace, 100, marks=pytest.mark.long),
     ],
 )
-def test_machine_matches_reference_on_random_traces(make, count: int) -> None:
-    @settings(run, max_examples=count)
-    @given(st.randoms(use_true_random=True))
-    def compare(rng: Random) -> None:
-        agree(*drawn(rng, make))
-
-    compare()
+def test_machine_matches_reference_on_random_traces(make, count: int, first_seed: int) -> None:
+    for seed in range(first_seed, first_seed + count):
+        agree(*drawn(Random(seed), make))
 
 
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-@settings(run, max_examples=20_000)
-@given(st.randoms(use_true_random=True))
-def test_machine_matches_reference_in_soak_run(rng: Random) -> None:
+def test_machine_matches_reference_in_soak_run(first_seed: int) -> None:
     traces = [trace, coordinating_trace, moving_trace, keys_trace, sessions_trace, jobs_trace, pauses_trace]
-    agree(*drawn(rng, rng.choice(traces)))
+    for rng in map(Random, range(first_seed, first_seed + 20_000)):
+        agree(*drawn(rng, rng.choice(traces)))

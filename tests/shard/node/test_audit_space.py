@@ -219,7 +219,7 @@ async def test_end_that_a_failed_write_has_torn_is_written_again(
     path, file, program = tmp_path / AUDIT_FILE, AuditFile(RealDisk(tmp_path)), tmp_path / "failing"
     file.append_new(audit_of(2000, "t" * 1000))
     program.write_text(
-        f"#!{sys.executable}\nimport os\nos.truncate({str(path)!r}, {path.stat().st_size - 200})\n"
+        f"#!/usr/bin/env python\nimport os\nos.truncate({str(path)!r}, {path.stat().st_size - 200})\n"
         """print('{"count": 0, "tenants": {}, "why": "No space left on device"}')\n"""
     )
     program.chmod(0o700)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-import uuid
 
 import grpc
 import pytest
@@ -18,6 +17,7 @@ from holdfast.fencing import TokenTooOld
 from holdfast.v1 import locks_pb2, recipes_pb2
 from tests.router.grpc.calling import Refusal
 from tests.support.polling import until
+from tests.support.seeds import unique_text
 
 from .conftest import client_of
 
@@ -152,7 +152,7 @@ async def operator(cluster):
 
 @pytest.fixture
 def name():
-    return f"r{uuid.uuid4().hex[:12]}"
+    return f"r{unique_text()}"
 
 
 async def refused(code, work):

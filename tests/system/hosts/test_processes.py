@@ -94,7 +94,7 @@ def deploy(site: Site, services: str = SERVICES) -> None:
 
 
 def holding_on_every_interface(site: Site) -> AbstractContextManager[Callable[[], dict[str, int]]]:
-    callers = [f"cd {ROOT}; exec python -m tests.system.hosts.callers {host}" for host in HOSTS]
+    callers = [f"cd '{ROOT}'; exec python -m tests.system.hosts.callers {host}" for host in HOSTS]
     return holding(site, [SPARE], *callers)
 
 

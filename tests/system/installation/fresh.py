@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.support.environment import shell_proxies
+
 ROOT = Path(__file__).parents[3]
 TESTING = (
     "httpx",
@@ -60,7 +62,7 @@ def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)}
     environment["PIP_COMPILE"] = "false"  # Most of the installed modules are never imported.
     done = subprocess.run(
-        [str(part) for part in command], cwd=cwd, env={**environment, **variables},
+        [str(part) for part in command], cwd=cwd, env={**environment, **shell_proxies(), **variables},
         capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]

@@ -9,6 +9,7 @@ import json
 import re
 import sys
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -63,7 +64,7 @@ def install(fresh: Fresh, *arguments: str) -> None:
 
 
 def from_git(*extras: str) -> str:
-    return f"holdfast-locks[{','.join(extras)}] @ git+file://localhost{ROOT}"  # Older releases of pip require a host.
+    return f"holdfast-locks[{','.join(extras)}] @ git+file://localhost{quote(str(ROOT))}"  # Old pip requires a host.
 
 
 def pins(*extras: str) -> list[str]:
@@ -84,7 +85,7 @@ def use_sdk(fresh: Fresh) -> None:
     """Run the application, a command and a load test against servers from the checkout's environment."""
     (fresh.folder / "locustfile.py").write_text(LOCUSTFILE)
     script = f"""set -e; PATH={fresh.bin}:$PATH
-        python -W error::UserWarning {APPLICATION}
+        python -W error::UserWarning "{APPLICATION}"
         holdfast lock command -- holdfast get command >&2
         holdfast status >&2
         locust --headless --json --users 1 --run-time 100s"""

@@ -58,7 +58,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     require("make", "helm", "cc")
     require_commit("HEAD")
     checkout = copy_checkout(tmp_path_factory.mktemp("checkout"))
-    run("make", f"PYTHON={sys.executable}", "dist", cwd=checkout)
+    run("make", "PYTHON=python", "dist", cwd=checkout)
     folder = (checkout / "dist").rename(tmp_path_factory.mktemp("built") / "dist")
     shutil.rmtree(checkout)
     assert len(list(folder.iterdir())) == 4
@@ -137,7 +137,12 @@ def test_dockerfile_copies_what_its_installation_needs(fresh: Fresh, tmp_path: P
 def test_make_dist_names_a_missing_program(tmp_path: Path, programs: tuple[str, ...], named: str) -> None:
     for name in programs:
         (tmp_path / name).symlink_to(sys.executable)  # It is found, but not run.
-    command = [shutil.which("make"), "--old-file=.venv/bin/pip", f"BIN={Path(sys.executable).parent}", "dist-programs"]
+    command = [
+        shutil.which("make"),
+        "--old-file=.venv/bin/pip",
+        f"BIN='{Path(sys.executable).parent}'",
+        "dist-programs",
+    ]
     done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tmp_path), "CC": "cc"}, capture_output=True, check=False)
     assert done.returncode != 0
     assert f"make dist needs {named}" in done.stderr.decode()

@@ -6,6 +6,7 @@ import re
 import sys
 import zipfile
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S)]
 
 def run_documented(fresh: Fresh, commands: str, **variables: str) -> str:
     """Run commands from a page in ``fresh``, with this repository as their URL."""
-    commands = re.sub(r"https://HOST/[\w-]+", f"file://localhost{ROOT}", commands)
+    commands = re.sub(r"https://HOST/[\w-]+", f"file://localhost{quote(str(ROOT))}", commands)
     return fresh.run("sh", "-c", f"PATH={fresh.bin}:$PATH\n{commands}", **variables)
 
 
@@ -73,5 +74,5 @@ def test_make_proto_reproduces_the_stubs(tmp_path: Path) -> None:
     require_commit("HEAD")
     for path in copy_checkout(tmp_path).glob("clientsdk/holdfast/v1/*_pb2*"):
         path.unlink()
-    run("make", "--old-file=.venv/installed", f"BIN={Path(sys.executable).parent}", "proto", cwd=tmp_path)
+    run("make", "--old-file=.venv/installed", f"BIN='{Path(sys.executable).parent}'", "proto", cwd=tmp_path)
     assert stubs(tmp_path) == stubs(ROOT)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 INTERRUPTED = """
 import random, signal, time
+random.seed(0)
 import holdfast.sync
 
 class Limit(Exception):

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import secrets
 import signal
 import subprocess
 import time
@@ -22,13 +21,14 @@ from holdfast.cluster import LocalCluster, Shape
 from holdfast_common.protocol.installation import install_command
 from tests.cli.processes import gone
 from tests.support.polling import wait_until
+from tests.support.seeds import unique_text
 
 from .running import HOLDFAST, environment_in, holdfast
 
 
 @pytest.fixture
 def name() -> str:
-    return f"test/{secrets.token_hex(4)}"
+    return f"test/{unique_text()}"
 
 
 async def run(*arguments: str, settings: dict[str, str]) -> subprocess.CompletedProcess[str]:
@@ -63,7 +63,7 @@ def test_ttl_with_a_unit_is_not_mistaken_for_milliseconds(
 
 
 def test_command_receives_lock_variables_and_exit_code_is_passed_on(settings: dict[str, str], name: str) -> None:
-    script = f'echo $HOLDFAST_LOCK_NAME; {HOLDFAST} check "$HOLDFAST_LOCK_ID" && exit 7'
+    script = 'echo $HOLDFAST_LOCK_NAME; holdfast check "$HOLDFAST_LOCK_ID" && exit 7'
     done = holdfast("lock", name, "--", "sh", "-c", script, environment=settings)
     assert (done.returncode, done.stdout) == (7, f"{name}\n"), done.stderr
 

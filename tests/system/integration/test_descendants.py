@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from tests.cli.processes import gone
 from tests.cli.terminal import Terminal
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.seeds import unique_text
 
 from .running import HOLDFAST
 
@@ -46,7 +46,7 @@ SIDECAR_WITH_ORPHAN = ["sh", "-c", '(until [ -e ready ]; do sleep 0.05; done; sh
 
 class Scene:
     def __init__(self, settings, client, folder):
-        self.name = f"test/{secrets.token_hex(4)}"
+        self.name = f"test/{unique_text()}"
         self.settings, self.client, self.folder = settings, client, folder
         self.process = None
         (folder / "worker").write_text(WORKER)
@@ -215,7 +215,7 @@ def test_job_is_killed_when_the_commands_parent_is_killed_during_the_cleanup(sce
 
 
 def test_job_on_a_terminal_is_killed_when_all_helper_processes_are_killed(scene):
-    script = f"exec {HOLDFAST} lock {scene.name} -- sh -c '{SHAPES['double_fork']}'"
+    script = f"exec holdfast lock {scene.name} -- sh -c '{SHAPES['double_fork']}'"
     with Terminal(script, scene.settings, scene.folder) as shell:
         worker = scene.worker()
         for helper in psutil.Process(shell.process.pid).children():
@@ -260,7 +260,7 @@ def test_child_that_the_wrapper_inherited_is_not_part_of_the_job(scene):
 
 @pytest.mark.long
 def test_ctrl_c_stops_a_descendant_in_another_session(scene):
-    script = f"{HOLDFAST} lock {scene.name} -- sh -c '{SHAPES['double_fork']}'; true"
+    script = f"holdfast lock {scene.name} -- sh -c '{SHAPES['double_fork']}'; true"
     with Terminal(script, scene.settings, scene.folder) as shell:
         worker = scene.worker()
         shell.press(b"\x03")

@@ -44,6 +44,7 @@ def test_call_interrupted_at_any_point_leaks_no_lock(cluster: LocalCluster, wher
 def test_signal_handler_can_use_client_during_another_call(cluster: LocalCluster) -> None:
     program = """
 import random, signal
+random.seed(0)
 import holdfast.sync
 
 handled = 0
@@ -69,6 +70,7 @@ def test_async_exception_in_worker_thread_leaks_no_lock(cluster: LocalCluster) -
     """Dramatiq's time limits work this way: they raise at any instruction, and blocking signals does not stop them."""
     program = """
 import ctypes, random, threading, time
+random.seed(0)
 import holdfast.sync
 
 class Limit(BaseException):
@@ -151,6 +153,7 @@ with holdfast.sync.connect() as client:
 def test_lock_object_shared_by_threads_stays_exclusive_under_interruption(cluster: LocalCluster) -> None:
     program = """
 import random, signal, threading, time
+random.seed(0)
 import holdfast.sync
 
 class Limit(Exception):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import shlex
 import signal
 import subprocess
@@ -14,8 +13,7 @@ import pytest
 from tests.cli.terminal import Terminal
 from tests.support.optional import needs
 from tests.support.polling import wait_until
-
-from .running import HOLDFAST
+from tests.support.seeds import unique_text
 
 pytestmark = [pytest.mark.long, needs("flock", "bash")]
 
@@ -28,8 +26,8 @@ def wrappers():
     # With -o, flock does not pass on the descriptor of its own file.
     return {
         "flock": "flock -o lockfile",
-        "lock": f"{HOLDFAST} lock test/{secrets.token_hex(4)} --",
-        "up": f"{HOLDFAST} up --nodes 1 --listen 127.0.0.1:0 --",
+        "lock": f"holdfast lock test/{unique_text()} --",
+        "up": "holdfast up --nodes 1 --listen 127.0.0.1:0 --",
     }
 
 
@@ -177,7 +175,7 @@ print("ready")
 print("from the inner wrapper:", sigwaitinfo([SIGTERM]).si_pid == wrapper)
 print("again:", sigtimedwait([SIGTERM], 0.3))
 """
-    script = f"exec $W {prefix} {HOLDFAST} lock test/{secrets.token_hex(4)} -- {PYTHON} -c '{program}'"
+    script = f"exec $W {prefix} holdfast lock test/{unique_text()} -- {PYTHON} -c '{program}'"
     with Terminal(script, {**settings, "W": wrappers["lock"]}) as shell:
         shell.expect("ready")
         shell.process.terminate()

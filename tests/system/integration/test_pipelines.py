@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import secrets
 import shlex
 import signal
 import subprocess
@@ -17,6 +16,7 @@ import holdfast.sync as sdk
 from holdfast_common.protocol.security.lockid import LockID
 from tests.agent.conftest import RunningAgent
 from tests.support.polling import wait_until
+from tests.support.seeds import unique_text
 
 from .examples import BIN, commands, run
 from .running import HOLDFAST, holdfast
@@ -24,7 +24,7 @@ from .running import HOLDFAST, holdfast
 
 @pytest.fixture
 def name():
-    return f"test/{secrets.token_hex(4)}"
+    return f"test/{unique_text()}"
 
 
 @pytest.fixture
@@ -145,7 +145,7 @@ def test_invalid_arguments_give_64(step, arguments, message):
 def test_acquire_that_cannot_print_leaves_the_lock_free(settings, observer, name, output):
     reader, writer = os.pipe()
     os.close(reader)
-    script = f"unset PYTHONUNBUFFERED; exec {HOLDFAST} acquire {name} --ttl 1h {'>&-' if output == 'closed' else ''}"
+    script = f"unset PYTHONUNBUFFERED; exec holdfast acquire {name} --ttl 1h {'>&-' if output == 'closed' else ''}"
     done = subprocess.run(
         ["sh", "-c", script], env=settings, stdout=writer, stderr=subprocess.PIPE, text=True, timeout=50, check=False
     )

@@ -28,7 +28,7 @@ COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines(
 @pytest.mark.parametrize("line", [line for block in blocks(TESTING, "") for line in block.splitlines()])
 def test_commands_on_testing_page_exist(line: str) -> None:
     """Long-running commands are only run with ``make -n`` or ``--help``."""
-    command = line.partition("#")[0].replace(".venv/bin/python", sys.executable).strip()
+    command = line.partition("#")[0].replace(".venv/bin/", "").strip()
     if command.startswith("make "):
         command = command.replace("make ", "make -n ", 1)
     elif "tests.simulation replay" not in command:
@@ -40,7 +40,7 @@ def test_commands_on_testing_page_exist(line: str) -> None:
 def _typed(command: str) -> list[str]:
     """Split a command into arguments, or wrap it in ``sh -c`` if it needs shell expansion."""
     if command.startswith(".venv/bin/"):
-        return shlex.split(command.replace(".venv/bin", str(BIN)), comments=True)
+        return shlex.split(command.replace(".venv/bin", shlex.quote(str(BIN))), comments=True)
     return ["sh", "-c", command]
 
 

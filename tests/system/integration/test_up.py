@@ -101,7 +101,7 @@ def test_up_reports_dead_node_and_keeps_running(up: Up) -> None:
 
 def test_command_receives_settings_and_exit_code_is_passed_on(tmp_path: Path) -> None:
     told = "$HOLDFAST_URL $HOLDFAST_HTTP_URL $HOLDFAST_GRPC $HOLDFAST_RESP_URL $HOLDFAST_API_KEY $HOLDFAST_OPERATOR_KEY"
-    script = f'echo "{told}"; {HOLDFAST} status > /dev/null && exit 7'
+    script = f'echo "{told}"; holdfast status > /dev/null && exit 7'
     done = holdfast("up", "--listen", "127.0.0.1:0", "--", "sh", "-c", script, environment=environment_in(tmp_path))
     assert done.returncode == 7, done.stderr
     url, http, grpc, resp, *keys = done.stdout.split()
@@ -125,7 +125,7 @@ def test_up_ignores_node_and_router_environment_variables(tmp_path: Path) -> Non
 def test_up_listens_on_ipv6(tmp_path: Path, options: list[str]) -> None:
     ask = 'curl -gfsS ${HOLDFAST_CA:+--cacert "$HOLDFAST_CA"} -H "Authorization: Bearer $HOLDFAST_API_KEY"'
     look = f'{ask} "$HOLDFAST_HTTP_URL/v1/locks/a" && echo "$HOLDFAST_GRPC"'
-    script = f"{HOLDFAST} get a > /dev/null && {look} && {HOLDFAST} status"
+    script = f"holdfast get a > /dev/null && {look} && holdfast status"
     command = ["up", "--nodes", "1", "--listen", "[::1]:0", *options, "--", "sh", "-c", script]
     done = holdfast(*command, environment=environment_in(tmp_path))
     assert done.returncode == 0, done.stderr

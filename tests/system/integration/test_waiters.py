@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 
 import holdfast
 from holdfast.cluster import LocalCluster
+from tests.support.seeds import unique_text
 
 WAITERS = 100
 
 
 async def test_waiters_are_granted_in_order_one_per_release(service: LocalCluster) -> None:
-    name = f"queue/{secrets.token_hex(4)}"
+    name = f"queue/{unique_text()}"
     async with (
         holdfast.connect(service.url, service.api_key) as one,
         holdfast.connect(service.url, service.api_key) as two,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import signal
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 import holdfast
 from holdfast.cluster import LocalCluster
 from tests.sdk.watching import until_shows
+from tests.support.seeds import unique_text
 
 
 @pytest.mark.long
@@ -20,7 +20,7 @@ async def test_watch_survives_leader_failure_in_every_group() -> None:
             holdfast.connect(cluster.url, cluster.api_key) as client,
             holdfast.connect(cluster.url, cluster.api_key) as other,
         ):
-            stem = secrets.token_hex(4)
+            stem = unique_text()
             names = [f"{stem}/{number}" for number in range(8)]
             one, several = client.watch(names[0]), client.watch(prefix=f"{stem}/")
             assert not (await anext(one)).held
