@@ -50,6 +50,13 @@ ALIKE = (
 )
 """The tests that run against the compiled wheel: random replica schedules, and other tests that patch no limit or
 method (those are compiled in)."""
+CONTRACTS = (
+    *(f"tests/system/contract/test_{name}.py" for name in ("contract", "recipes", "administration", "http")),
+    "tests/system/integration/test_redis_page.py::test_library_and_sdk_exclude_each_other[redis-py]",
+    *(f"tests/agent/test_{name}.py" for name in ("processes", "restart", "lasting_grants", "released_is_free")),
+    "tests/system/holders/test_contract.py",
+)
+"""The contract tests of the SDK's protocol, HTTP, gRPC, the Redis protocol and the agent, on compiled servers."""
 
 
 @pytest.fixture(scope="module")
@@ -88,6 +95,7 @@ def test_compiled_wheel_needs_no_compiler_and_passes_same_tests_as_sources(dist:
         assert runs["advice"].endswith("unset HOLDFAST_PURE_PYTHON") if pure else runs["advice"] is None
 
     fresh.test("-k", "not mutant and not seeded", *ALIKE)
+    fresh.test(*CONTRACTS)
     fresh.test("tests/shard/machine/test_model.py", marks="not soak")
     fresh.test("tests/router/resp/test_lua.py", "tests/router/resp/test_replay.py", marks="long and not soak")
 
