@@ -65,7 +65,7 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
 # gRPC and urllib would reach even a cluster on this machine through the shell's proxy.
-load bench compare extent recipes load-soak measure chaos failover zones: export no_proxy := 127.0.0.1,localhost,::1,$(or $(no_proxy),$(NO_PROXY))
+bench load compare extent recipes load-soak measure chaos failover zones: export no_proxy := 127.0.0.1,localhost,::1,$(or $(no_proxy),$(NO_PROXY))
 
 ##@ Everyday
 .PHONY: up test check fmt docs load bench clean
@@ -74,8 +74,8 @@ up: .venv/serves $(BUILD_IF_ASKED)  ## Run a local cluster with three nodes, two
 	$(COMPILED_IF_ASKED) $(BIN)/holdfast up
 
 # worksteal gives each worker adjacent tests. The tests of a folder share a cluster, so fewer clusters are started.
-test: .venv/installed  ## Run the fast tests, skipping those whose optional program is missing
-	$(PYTEST) -n 5 --dist worksteal -m 'not long'
+test: .venv/installed  ## Run the unit tests, the model, a simulated run and an end-to-end test of each feature
+	$(PYTEST) -n 3 --dist worksteal --durations=5 --suite test
 
 check: .venv/installed  ## Check lint rules, formatting, types and import layers
 	$(BIN)/ruff check $(SOURCES)
@@ -102,26 +102,31 @@ clean:  ## Remove .venv, build output and caches
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ More tests
-.PHONY: test-sdk slow optional holders stores monitoring kubernetes api coverage hosts
+.PHONY: test-integration test-sdk slow optional optional-libraries holders stores monitoring kubernetes api coverage hosts
+
+test-integration: .venv/installed  ## Run the other fast tests, most with real processes, skipping those whose optional program is missing
+	$(PYTEST) -n 3 --dist worksteal --suite test-integration
 
 test-sdk: .venv/installed  ## Run only the SDK's fast tests
 	$(PYTEST) -m 'not long' tests/sdk
 
 slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
-	$(PYTEST) -n 4 --dist worksteal --timeout=300 -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/kubernetes system/monitoring system/installation sdk/fencing sdk/kit)
+	$(PYTEST) -n 4 --dist worksteal --timeout=300 --suite slow
 
 .venv/redlock/node_modules:
 	npm install --silent --no-save --prefix .venv/redlock ioredis@6.2.0 redlock@5.0.0-beta.2 redlock4@npm:redlock@4.2.0
 
-optional: browser .venv/fuzz-installed .venv/redlock/node_modules  ## Run only the fast tests that need an optional program (.ci/run lists the packages)
+optional-libraries: browser .venv/fuzz-installed .venv/redlock/node_modules
 	$(INSTALL) --no-compile matplotlib django-redis==7.0.0 celery-once==3.0.1 six==1.17.0  # celery-once imports six without requiring it
+
+optional: optional-libraries  ## Run only the fast tests that need an optional program (.ci/packages.sh lists the packages)
 	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
 
 holders: .venv/installed  ## Run the contract suite: every fault scenario against every way to hold a lock
-	$(PYTEST) -n 3 --dist worksteal tests/system/holders
+	$(PYTEST) -n 3 --dist worksteal -m 'not soak' tests/system/holders
 
 stores: .venv/installed  ## Run the long tests of the fencing helpers and the test kit (needs minio on PATH)
-	$(PYTEST) -n 3 --dist loadfile -m 'long and not soak' tests/sdk/fencing tests/sdk/kit
+	$(PYTEST) -n 3 --dist loadfile --suite stores
 
 .venv/validators-installed: .venv/serves
 	$(BIN)/python -m venv .venv/validators
@@ -134,7 +139,7 @@ stores: .venv/installed  ## Run the long tests of the fencing helpers and the te
 
 # Each test file has its own cluster and mostly waits. infra/README.md lists the programs that the tests need.
 monitoring: .venv/installed .venv/grafana/node_modules .venv/validators-installed  ## Test the alerts and dashboards with a real Prometheus, and validate the files in infra/
-	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
+	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile --suite monitoring
 
 # It needs root, and conda-forge's kubernetes-helm, kubernetes-server, kubernetes-client, etcd and bubblewrap.
 kubernetes: .venv/installed  ## Test the Helm chart against a real Kubernetes control plane
@@ -168,7 +173,7 @@ digests: .venv/installed  ## Check that recorded Raft logs produce the same stat
 	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/system/released/test_logs.py tests/system/released/test_python_versions.py tests/common/protocol/text/test_characters.py
 
 elsewhere: .venv/installed  ## Test what make dist builds, and an installation from git beside old dependencies (needs helm and a C compiler)
-	$(PYTEST) -n 2 --dist loadfile tests/system/installation
+	$(PYTEST) -n 2 --dist loadfile -m 'not soak' tests/system/installation
 
 # mypy discards a cache that was written for another platform.
 check-macos: .venv/installed  ## Check the types as on macOS, which lacks some functions of Linux

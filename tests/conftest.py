@@ -20,7 +20,7 @@ from tests.support.optional import require
 from tests.support.preloaded import Popen
 from tests.support.steady_clock import steady_clocks
 
-pytest_plugins = ["tests.support.seeds"]
+pytest_plugins = ["tests.suites", "tests.sampling", "tests.support.seeds"]
 
 isolate()
 
@@ -67,7 +67,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("soak") and not item.get_closest_marker("long"):
-        pytest.fail("a test that is marked soak must also be marked long, or 'make test' runs it", pytrace=False)
+        pytest.fail("a test that is marked soak must also be marked long, or it counts as fast", pytrace=False)
     for mark in item.iter_markers("needs"):
         require(*mark.args)
 
@@ -106,6 +106,7 @@ def _import_tests(config: pytest.Config, worker: dict[str, Any]) -> None:
     In a fresh checkout, the workers thereby share the work of compiling the modules to bytecode.
     """
     files = [file for given in config.args for file in sorted((config.rootpath / given).rglob("test_*.py"))]
+    files = [file for file in files if not config.hook.pytest_ignore_collect(collection_path=file, config=config)]
     first = len(files) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
     for file in files[first:] + files[:first]:
         with contextlib.suppress(Exception):  # pytest reports the error when it collects the file

@@ -29,7 +29,7 @@ class Scenario:
     """The numbers of the guarantees in ``docs/guide/guarantees.md`` that the scenario checks."""
     ttl_s: int
     is_fast: bool
-    """Whether ``make test`` runs the scenario."""
+    """Whether ``make test-integration`` runs the scenario."""
 
 
 SCENARIOS: list[Scenario] = []

@@ -68,7 +68,7 @@ class Way:
     """The optional programs that the holder needs."""
     build: Callable[[Path], None] | None = None
     is_fast: bool = False
-    """Whether ``make test`` includes this way to hold a lock."""
+    """Whether ``make test-integration`` includes this way to hold a lock."""
 
     def has(self, traits: Trait) -> bool:
         return bool(self.traits & traits)

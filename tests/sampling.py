@@ -1,0 +1,64 @@
+"""A pytest plugin that thins out the variants of long tests in a fixed way: ``--sample``.
+
+CI passes the option unless it runs in full. Each test function and each holder scenario keeps a third of its variants.
+The long tests of our own tools, and most of those that run older releases, are left out.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from hashlib import blake2b
+from itertools import filterfalse
+from math import ceil
+
+import pytest
+
+from .suites import keep_only
+
+THINNED = re.compile(r"tests/(loadtests|sdk/fencing|simulation|system/(?!kubernetes|monitoring|repository))")
+"""The folders in which each variant costs a cluster, a program or a simulated run."""
+ALWAYS = re.compile(
+    r"""
+      _page\.py | test_sdk_guide_programs | test_tutorial\.py | test_example_applications\.py  # examples of the manual
+    | test_simulated_run_violates | test_saved_plan_passes | test_logs\.py  # each variant is a scenario
+    | \[(0\.8\.0|2fac2e1c)\]  # the newest release
+    | \[steal- | \[proxy_vanishes-asyncio\] | simulation/test_(waiters|readiness|scenarios)\.py  # catchers of mutants
+    """,
+    re.VERBOSE,
+)
+ONLY_IN_FULL = re.compile(
+    r"""
+      loadtests/test_(?!locust|floods|elastic) | tests/(compatibility|mutants)/  # tests of benchmarks and other tools
+    | released/test_(backups|changing_shape|key_recover|moves|moving_slots|pools)\.py  # clusters with older releases
+    | test_documented_commands_install_earlier_release
+    """,
+    re.VERBOSE,
+)
+
+
+def sample(tests: Iterable[str]) -> set[str]:
+    """Return the node ids to keep. The choice depends only on the ids of a test's variants."""
+    families, kept = defaultdict(list), set()
+    for test in filterfalse(ONLY_IN_FULL.search, tests):
+        if ALWAYS.search(test) or not THINNED.match(test):
+            kept.add(test)
+        families[test.partition("-" if "test_holder_keeps_the_contract" in test else "[")[0]].append(test)
+    for variants in families.values():
+        variants.sort(key=lambda test: (test not in kept, blake2b(test.encode()).digest()))
+        kept.update(variants[: ceil(len(variants) / 3)])
+    return kept
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--sample", action="store_true", help="run a fixed third of the variants of costly tests")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.option.sample:
+        long = {
+            item.nodeid for item in items if item.get_closest_marker("long") and not item.get_closest_marker("soak")
+        }
+        dropped = long - sample(long)
+        keep_only(config, items, {item for item in items if item.nodeid not in dropped})
