@@ -15,7 +15,11 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [check, test, integration, slow, holders, deployment, packaging, compatibility]
     container:
       image: debian:12
       # Fault tests cut network links and mount file systems. Tests also need an init process that reaps orphans.
@@ -34,4 +38,4 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.stage }}

@@ -47,7 +47,7 @@ def _php(*libraries: str) -> tuple[str | Probe, ...]:
         check = "extension_loaded('redis') or exit(1);"
         check += "".join(f"stream_resolve_include_path('{name}/autoload.php') or exit(1);" for name in libraries)
         missing = subprocess.run(["php", "-r", check], check=False).returncode
-        return f"phpredis, {' or '.join(libraries)} is not installed: .ci/run lists the packages" if missing else ""
+        return f"phpredis, {' or '.join(libraries)} is not installed: see .ci/packages.sh" if missing else ""
 
     return "php", probe
 

@@ -1,0 +1,65 @@
+# shellcheck shell=bash
+# Functions that install the Debian packages of .ci/run.
+
+is_installed() {
+  dpkg-query -W -f '${Status}' "$1" 2>/dev/null | grep -q 'ok installed'
+}
+
+install_packages() {
+  [ $# -gt 0 ] || return 0
+  apt-get update -qq
+  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+}
+
+install_optional_programs() {
+  local need=()
+  command -v cc >/dev/null || need+=(gcc libc6-dev)
+  # For network and clock faults, shared rate limits and fencing.
+  command -v ip >/dev/null && command -v tc >/dev/null || need+=(iproute2)
+  command -v nft >/dev/null || need+=(nftables)
+  command -v mount >/dev/null || need+=(mount)
+  command -v redis-server >/dev/null || need+=(redis-server)
+  compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || need+=(postgresql)
+  compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || need+=(libfaketime)
+  # For the clients in other languages.
+  command -v curl >/dev/null || need+=(curl)
+  command -v node >/dev/null || need+=(nodejs)
+  php -r 'exit(extension_loaded("curl") ? 0 : 1);' 2>/dev/null || need+=(php-cli php-curl)
+  # For Laravel's and Symfony's locks over the Redis protocol.
+  for package in php-redis php-illuminate-cache php-illuminate-redis php-symfony-lock php-symfony-cache php-predis; do
+    is_installed "$package" || need+=("$package")
+  done
+  # For a web server that forks in C.
+  command -v uwsgi_python311 >/dev/null || need+=(uwsgi-core uwsgi-plugin-python3)
+  # For the console.
+  command -v chromium >/dev/null && command -v chromedriver >/dev/null || need+=(chromium chromium-driver)
+  command -v npm >/dev/null || need+=(npm)
+  command -v go >/dev/null || need+=(golang-go)
+  command -v javac >/dev/null || need+=(default-jdk-headless)
+  command -v ruby >/dev/null || need+=(ruby)
+  # For alerts, dashboards and the other files of infra/.
+  command -v prometheus >/dev/null && command -v promtool >/dev/null || need+=(prometheus)
+  command -v systemd-analyze >/dev/null || need+=(systemd)
+  [ -x /bin/kill ] || need+=(procps)
+  [ -x /usr/sbin/nginx ] || need+=(nginx)
+  [ -x /usr/sbin/haproxy ] || need+=(haproxy)
+  command -v logrotate >/dev/null || need+=(logrotate)
+  command -v shellcheck >/dev/null || need+=(shellcheck)
+  # Tests start the servers that they need. Debian would start each as a service, unless a policy forbids it.
+  if [ ${#need[@]} -gt 0 ] && [ ! -e /usr/sbin/policy-rc.d ]; then
+    trap 'rm -f /usr/sbin/policy-rc.d' EXIT # this function runs in a subshell
+    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
+    chmod +x /usr/sbin/policy-rc.d
+  fi
+  install_packages "${need[@]}"
+}
+
+install_required_programs() {
+  local need=()
+  command -v make >/dev/null || need+=(make)
+  command -v git >/dev/null || need+=(git)
+  for package in python3.11-venv python3.11-dev; do
+    is_installed "$package" || need+=("$package")
+  done
+  install_packages "${need[@]}"
+}
