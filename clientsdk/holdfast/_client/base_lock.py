@@ -353,6 +353,8 @@ class BaseLock(SharedLockObject[Owner], LocalObject):
         handle = self._caller_handle()
         hold = handle._hold
         if hold.until_ms > hold.core.clock():
+            if not hold.renews and hold.session is None:
+                hold.is_id_exposed = True  # The name and the token can renew a lock just as its LockID can.
             return hold.token
         raise handle._error_for_caller()
 

@@ -73,7 +73,7 @@ class BackendHold(Protocol):
     wait_ms: int
     options: Options | None
     is_id_exposed: bool
-    """Whether the program has read the LockID, and the lock has a lease of its own."""
+    """Whether the program has read the LockID of a plain lock, or the token of one with ``renew=False``."""
     trace: TraceContext | None
     """The trace context that is sent with acquires and releases while it is set."""
 
