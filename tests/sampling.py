@@ -25,6 +25,7 @@ ALWAYS = re.compile(
     | test_simulated_run_violates | test_saved_plan_passes | test_logs\.py  # each variant is a scenario
     | \[(0\.8\.0|2fac2e1c)\]  # the newest release
     | \[steal- | \[proxy_vanishes-asyncio\] | simulation/test_(waiters|readiness|scenarios)\.py  # catchers of mutants
+    | simulation/test_(moves|moving_clients|quotas|restores)\.py  # also catchers
     """,
     re.VERBOSE,
 )
