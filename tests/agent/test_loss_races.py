@@ -16,7 +16,7 @@ MODULES = ("holdfast.core.agent.hold", "holdfast._client.base_lock", "holdfast._
 
 @pytest.mark.parametrize("is_reused", [False, True])
 def test_late_report_of_a_loss_spares_the_next_grant_and_a_dropped_object(agent, is_reused):
-    """A break through the holder's own client reports the loss in the calling thread, which can be held up."""
+    """The test reports the loss itself, because no public call decides which thread does."""
 
     def move_on():
         with contextlib.suppress(LockLost):
@@ -26,12 +26,12 @@ def test_late_report_of_a_loss_spares_the_next_grant_and_a_dropped_object(agent,
 
     with holdfast.sync.connect(agent.url, agent.key) as client:
         for place in itertools.count():
-            # The second permit lets the object acquire again before the break has reached the service.
+            # The second permit lets the object acquire again before its release has reached the service.
             locks = [client.semaphore(f"race/{is_reused}/{place}", 2, ttl=300).acquire()]
-            name, token, lost = locks[0].name, locks[0].token, locks[0].lost
+            hold, lost = locks[0]._hold, locks[0].lost
             race = Interleaving(lambda: in_thread(move_on), place, modules=MODULES, event="call")
-            with contextlib.suppress(holdfast.NotHeld), race:
-                client.force_release(name, token=token, now=True)
+            with race:
+                hold.lose(Reason.FORCED)
             if not race.has_acted:
                 break
             if is_reused:
