@@ -149,9 +149,9 @@ def test_release_is_given_up_when_the_lease_has_expired_without_an_agent(program
 
 
 def stop_at_release(program):
-    def ignore(outlet, kind, request_id, body):
-        assert kind == AgentMsg.RELEASE
+    def ignore():
+        assert program.requests[-1] == AgentMsg.RELEASE
         program.end_agent()
         raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
 
-    program.agent.processes["program"].message = ignore
+    program.core.pool.idle_connections[0].deliver = ignore
