@@ -51,7 +51,9 @@ class Moving:
     def apply(self, step: PauseSlots | ExportSlots | ImportSlots | EndOldClaims) -> Status:
         match step:
             case EndOldClaims() if step.move == self.claims_to_end:
-                self.claims_to_end, self._doomed = 0, [waiter for waiter in self._book.waiters if waiter.wants]
+                tenants = {client.tenant for client in self.old_claimers if client in self._book.clients}
+                self.claims_to_end = 0
+                self._doomed = [waiter for waiter in self._book.waiters if waiter.wants and waiter.name[0] in tenants]
             case PauseSlots() if step.move > max(self.last.move, self._pause[0]):
                 self._pause_slots(step)
             case ExportSlots() if step.move > self.last.move:
