@@ -11,7 +11,7 @@ from holdfast import LockLost, Reason
 from tests.sdk.ownership.callers import Interleaving, in_thread
 from tests.support.polling import wait_until
 
-MODULES = ("holdfast.core.agent.hold", "holdfast._client.base_lock", "holdfast._sync.lock")
+MODULES = ("holdfast.core.agent.hold", "holdfast._client.grant", "holdfast._sync.holder")
 
 
 @pytest.mark.parametrize("is_reused", [False, True])

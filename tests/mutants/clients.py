@@ -55,7 +55,7 @@ MUTANTS = (
     ),
     Mutant(
         "any task enters the grant of a finished task", Promise.ONE_HOLDER,
-        patch(TaskOwnership, "_may_enter", lambda self, place, task: place._is_owned_by(task) or place._is_orphaned),
+        patch(TaskOwnership, "_may_enter", lambda self, lock, grant, task: grant.holder.running_owner in (task, None)),
         (_PROGRAMS,),
     ),
     Mutant(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from holdfast._client.base_lock import BaseLock
+from holdfast._client.grant import GrantRecord
 from holdfast._transport.agent.aio import TaskHold
 from holdfast_common.protocol.frames import Reason
 from holdfast_router.operations.holdings import ConnectionHolding
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_LOCK_LOST, _HOLDING_LOST = BaseLock.hold_lost, ConnectionHolding.hold_lost
+_LOCK_LOST, _HOLDING_LOST = GrantRecord.hold_lost, ConnectionHolding.hold_lost
 
 
 def _combinations(*ids: str) -> tuple[Selection, ...]:
@@ -17,12 +17,12 @@ def _combinations(*ids: str) -> tuple[Selection, ...]:
     return tuple(Selection((f"{test}[{each}]",), children=True) for each in ids)
 
 
-def _releases_during_the_block(self: BaseLock, reason: Reason, text: str) -> None:
+def _releases_during_the_block(self: GrantRecord, reason: Reason, text: str) -> None:
     _LOCK_LOST(self, reason, text)
     self.release_if_lost()
 
 
-def _ignores_an_expiry(self: BaseLock, reason: Reason, text: str) -> None:
+def _ignores_an_expiry(self: GrantRecord, reason: Reason, text: str) -> None:
     if reason != Reason.EXPIRED:
         _LOCK_LOST(self, reason, text)
 
@@ -36,13 +36,13 @@ MUTANTS = (
     Mutant(
         "a stolen lock that is released while its block cleans up",
         Promise.ONE_HOLDER,
-        patch(BaseLock, "hold_lost", _releases_during_the_block),
+        patch(GrantRecord, "hold_lost", _releases_during_the_block),
         _combinations("steal-asyncio", "steal-cli"),
     ),
     Mutant(
         "a lock object that ignores the expiry of its lease",
         Promise.TOLD,
-        patch(BaseLock, "hold_lost", _ignores_an_expiry),
+        patch(GrantRecord, "hold_lost", _ignores_an_expiry),
         _combinations("proxy_vanishes-asyncio", "proxy_vanishes-threads"),
     ),
     Mutant(

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from holdfast._client import factories
 from holdfast._client.recipes import lock_set
-from holdfast._client.recipes.base import RecipeLock
+from holdfast._client.recipes.base import RecipeGrant
 from holdfast._client.recipes.claims import Claim
-from holdfast._client.recipes.election import Election, Leadership, Observing
-from holdfast._client.recipes.lock_set import LockSet
-from holdfast._client.recipes.once import Once
+from holdfast._client.recipes.election import Election, Leadership, LeadershipGrant, Observing
+from holdfast._client.recipes.lock_set import LockSetGrant
+from holdfast._client.recipes.once import OnceGrant
 from holdfast._steps import claims, gate, once
 from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.election import Leader
@@ -21,14 +21,13 @@ from holdfast.core.batch import NO_CALLER
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
 from holdfast.core.grant import HELD
-from holdfast.core.lock import Hold
 from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 
-_MARK = Once._mark
-_LEAVE = Once.exit_block
-_WAIT_IN_ALL = Claim._wait_in_all
+_MARK = once.JobStart.mark
+_LEAVE = OnceGrant.exit_block
+_WAIT_IN_ALL = claims.Claiming._wait_in_all
 _CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._send
 
 
@@ -40,7 +39,7 @@ async def _skipped(*_: object) -> None:
     """Do nothing, in place of a required asynchronous step."""
 
 
-async def _trusts_its_look(self: Once, *arguments: Any) -> None:
+async def _trusts_its_look(self: once.JobStart, *arguments: Any) -> None:
     await _MARK(self, *arguments)
 
 
@@ -48,13 +47,13 @@ async def _only_releases(self: Claim, **_: object) -> None:
     await self.release()
 
 
-async def _records_failures(self: Once, *, lost_for_certain: bool = False) -> object:
-    self._succeeded = True
+async def _records_failures(self: OnceGrant, *, lost_for_certain: bool = False) -> object:
+    self.succeeded = True
     return await _LEAVE(self, lost_for_certain=lost_for_certain)
 
 
-def _stays_in_one_window(self: Once) -> None:
-    self._called_ms = self._window_ms = self._windows.every_ms
+def _stays_in_one_window(self: once.JobStart, _: object) -> None:
+    self._called_ms = self.window_ms = self._windows.every_ms
 
 
 def _withdraws_without_a_token(self: Finish) -> None:
@@ -63,7 +62,7 @@ def _withdraws_without_a_token(self: Finish) -> None:
     _SEND(self)
 
 
-async def _waits_in_one_group(self: Claim, parallel: Parallel, routing: Any, limit: WaitLimit) -> None:
+async def _waits_in_one_group(self: claims.Claiming, parallel: Parallel, routing: Any, limit: WaitLimit) -> None:
     del routing.requests[1:]
     await _WAIT_IN_ALL(self, parallel, routing, limit)
 
@@ -76,13 +75,13 @@ def _forgets_attempts(attempts: list[Attempt], kept: int) -> None:
     del attempts[kept:]
 
 
-def _hears_of_one_name(self: LockSet, reason: Reason, text: str) -> None:
-    if self._hold.state is not HELD:
-        RecipeLock.hold_lost(self, reason, text)
+def _hears_of_one_name(self: LockSetGrant, reason: Reason, text: str) -> None:
+    if self.hold.state is not HELD:
+        RecipeGrant.hold_lost(self, reason, text)
 
 
-async def _campaigns_once(self: Leadership, limit: WaitLimit) -> None:
-    await self._acquire_by_name(limit)
+async def _campaigns_once(self: LeadershipGrant, limit: WaitLimit) -> None:
+    await self.acquire_by_name(limit)
 
 
 async def _tells_of_new_terms_only(self: Observing) -> Leader | None:
@@ -100,9 +99,9 @@ async def _takes_any_answer(*arguments: Any, **more: Any) -> list[Answer]:
     return [(int(Status.OK), token, detail) for _, token, detail in await request_each(*arguments, **more)]
 
 
-def _shared_hold(self: RecipeLock, name: str, wait_ms: int) -> Hold:
-    self._options = replace(self._options or Options(), mode=int(Mode.SHARED))
-    return RecipeLock._new_hold(self, name, wait_ms)
+async def _acquires_shared(self: RecipeGrant, limit: WaitLimit) -> None:
+    self.options = replace(self.options or Options(), mode=int(Mode.SHARED))
+    await RecipeGrant.acquire_by_name(self, limit)
 
 
 def _without_tree(name: str, options: Options | None) -> Options | None:
@@ -121,18 +120,26 @@ _TESTS = {
 }  # fmt: skip
 
 MUTANTS = (
-    _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look)),
+    _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(once.JobStart, "mark", _trusts_its_look)),
     _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "mark_ttl_ms", lambda _: 250)),
-    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.release_or_raise)),
-    _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "exit_block", _records_failures)),
-    _mutant("once: the window never moves on", Promise.WINDOW, patch(Once, "_find_window", _stays_in_one_window)),
-    _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(Once, "_new_hold", _shared_hold)),
-    _mutant("once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "cancel_or_release", _nothing)),
+    _mutant("once: success is not recorded", Promise.WINDOW, patch(OnceGrant, "done", OnceGrant.release_or_raise)),
+    _mutant("once: a failure counts as success", Promise.WINDOW, patch(OnceGrant, "exit_block", _records_failures)),
+    _mutant(
+        "once: the window never moves on", Promise.WINDOW, patch(once.JobStart, "_find_window", _stays_in_one_window)
+    ),
+    _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(OnceGrant, "acquire_by_name", _acquires_shared)),
+    _mutant(
+        "once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(OnceGrant, "cancel_or_release", _nothing)
+    ),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases)),
     _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token)),
     _mutant("claim: offers expire", Promise.WORK, patch(claims, "request_each", _marks_expire)),
-    _mutant("claim: waits in one group", Promise.FREE, patch(Claim, "_wait_in_all", _waits_in_one_group)),
-    _mutant("claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_cancel_or_release_others", _nothing)),
+    _mutant("claim: waits in one group", Promise.FREE, patch(claims.Claiming, "_wait_in_all", _waits_in_one_group)),
+    _mutant(
+        "claim: other grants are kept",
+        Promise.NOTHING_LEFT,
+        patch(claims.Claiming, "_cancel_or_release_others", _nothing),
+    ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of)),
     _mutant(
         "lock_all: a name is left out",
@@ -148,14 +155,20 @@ MUTANTS = (
         "lock_all: held while its first name is",
         Promise.TOLD,
         patches(
-            patch(LockSet, "hold_lost", _hears_of_one_name),
-            patch(LockSet, "_remaining_s", RecipeLock._remaining_s),
-            patch(LockSet, "_is_valid", RecipeLock._is_valid),
+            patch(LockSetGrant, "hold_lost", _hears_of_one_name),
+            patch(LockSetGrant, "remaining_s", RecipeGrant.remaining_s),
+            patch(LockSetGrant, "is_valid", RecipeGrant.is_valid),
         ),
     ),
-    _mutant("lock_all: one name is released", Promise.NOTHING_LEFT, patch(LockSet, "_release_others", lambda _: [])),
-    _mutant("election: leaders share the lock", Promise.LEADER, patch(Leadership, "_new_hold", _shared_hold)),
-    _mutant("election: an outage ends a campaign", Promise.LEADER, patch(Leadership, "_run_steps", _campaigns_once)),
+    _mutant(
+        "lock_all: one name is released", Promise.NOTHING_LEFT, patch(LockSetGrant, "_release_others", lambda _: [])
+    ),
+    _mutant(
+        "election: leaders share the lock", Promise.LEADER, patch(LeadershipGrant, "acquire_by_name", _acquires_shared)
+    ),
+    _mutant(
+        "election: an outage ends a campaign", Promise.LEADER, patch(LeadershipGrant, "_run_steps", _campaigns_once)
+    ),
     _mutant("election: a new value is not sent", Promise.LEADER, patch(Leadership, "proclaim", _skipped)),
     _mutant(
         "election: observers miss values",

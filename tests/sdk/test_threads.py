@@ -338,7 +338,7 @@ with holdfast.sync.connect() as client:
         thread = threading.Thread(target=work)
         try:
             with lock if leave == "block" else lock.acquire() and client.lock("b"):
-                link = lock._transport
+                link = lock.transport
                 link._abort(TimeoutError("a time limit"))
                 thread.start()
                 begun.wait(15)

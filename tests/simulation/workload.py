@@ -223,7 +223,7 @@ class SdkWorker:
         except (OutcomeUnknown, Unavailable):
             self._watch.world.count("state: release without an answer")
             raise
-        if lock._is_lazy:  # The service has not acknowledged anything yet.
+        if lock._grant.is_lazy:  # The service has not acknowledged anything yet.
             self._watch.world.count("state: released lazily")
         else:
             release()
@@ -318,8 +318,7 @@ class SdkWorker:
         terms = Terms(wait_ms=lock._hold.wait_ms)
         ask = self._watch.asks(self._process, mine, terms, f"{self._what} task {number}")
         try:
-            async with lock:
-                mine.lock = lock._caller_handle()
+            async with lock as mine.lock:
                 ask.granted()
                 self._watch.world.count("state: held by one of several tasks")
                 if _nests(step):

@@ -14,6 +14,7 @@ from holdfast_common.protocol.process_info import ProcessInfo
 from .base_lock import BaseLock
 from .client import Client
 from .connecting import Connecting, connect
+from .grant import GRANTED, GrantRecord
 from .info import LockInfo, SessionInfo
 from .lock import Lock, Semaphore
 from .recipes.claims import Claim
@@ -58,6 +59,22 @@ class _Forwarder:
         setattr(instance, self._name, value)
 
 
+class _OnGrant(_Forwarder):
+    """A member that has moved from the lock object to its grant record."""
+
+    def __get__(self, instance: Any, owner: type) -> object:
+        return super().__get__(None if instance is None else instance._grant, GrantRecord)
+
+    def __set__(self, instance: Any, value: object) -> None:
+        super().__set__(instance._grant, value)
+
+
+async def _run_acquire(lock: BaseLock[Any], wait_ms: int | None = None) -> None:
+    grant = lock._ownership.next_grant(None)
+    await grant.run_acquire(wait_ms)
+    grant.phase = GRANTED
+
+
 def keep_pickled_paths(values: Iterable[object]) -> None:
     """Make pickles name these classes and functions by their released paths, so that an earlier release loads them."""
     for value in values:
@@ -71,6 +88,12 @@ def keep_pickled_paths(values: Iterable[object]) -> None:
 
 
 # Locks, semaphores and recipes inherit these.
+for _name in (
+    "cancel_or_release", "exit_block", "hold_lost", "hold_released", "idle", "in_block", "limit_silence",
+    "release_if_lost", "release_or_raise", "transport", "wait_ms",
+):  # fmt: skip
+    setattr(BaseLock, _name, _OnGrant(_name))
+cast(Any, BaseLock).run_acquire = _run_acquire
 for _old, _new in {
     "abandon": "cancel_or_release",
     "end_steal": "clear_steal_options",

@@ -55,40 +55,32 @@ class WaitLimit:
         return 0 if self.is_nonblocking else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
 
 
-class Recipe:
-    """The base class of the steps that acquire a lock. The class that runs them owns the hold, and gives it up if
-    :meth:`_run_steps` raises an error."""
+class Acquirer(Protocol):
+    """One acquire that runs the steps of a recipe. It owns the hold, and gives it up if a step raises an error."""
 
-    _hold: Hold
-    _name: str
-    _ttl_ms: int
-    _options: Options | None
-
-    _is_relied_on = True
+    name: str
+    ttl_ms: int
+    options: Options | None
+    is_relied_on: bool
     """Whether another client's release must wait for the holder, as it does for a lock object."""
 
     @property
-    def _step_transport(self) -> StepTransport:
-        raise NotImplementedError
+    def transport(self) -> StepTransport: ...
+    @property
+    def hold(self) -> Hold: ...
 
-    async def _run_steps(self, limit: WaitLimit) -> None:
-        """Run the recipe's steps, which either leave ``_hold`` held or raise an error."""
-        raise NotImplementedError
+    async def acquire_by_name(self, limit: WaitLimit) -> None:
+        """Acquire ``name`` in a new ``hold``."""
 
-    def _new_hold(self, name: str, wait_ms: int) -> Hold:
-        return Hold(self._step_transport.core, name, self._ttl_ms, wait_ms, self._options, None, True)
+    def adopt(self, hold: Hold) -> None:
+        """Make a hold that an attempt has acquired the ``hold``."""
 
-    async def _acquire_by_name(self, limit: WaitLimit) -> None:
-        """Acquire ``_name`` in ``_hold``."""
-        raise NotImplementedError
+    def check_held(self) -> None:
+        """Raise ``LockLost`` if ``hold`` has been lost since its grant."""
 
-    def _adopt(self, hold: Hold) -> None:
-        """Make a hold that an attempt has acquired the ``_hold``."""
-        raise NotImplementedError
 
-    def _check_held(self) -> None:
-        """Raise ``LockLost`` if ``_hold`` has been lost since its grant."""
-        raise NotImplementedError
+def new_hold(acquirer: Acquirer, name: str, wait_ms: int) -> Hold:
+    return Hold(acquirer.transport.core, name, acquirer.ttl_ms, wait_ms, acquirer.options, None, True)
 
 
 def names_of(names: Iterable[str]) -> list[str]:

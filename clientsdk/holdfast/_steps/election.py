@@ -14,7 +14,7 @@ from holdfast._util.arguments import metadata_of
 from holdfast.errors import LockLost, LockTimeout, Unavailable
 from holdfast_common.protocol.frames import Kind, Options, Status, WaiterView
 
-from .base import Recipe, StepTransport, WaitLimit
+from .base import Acquirer, StepTransport, WaitLimit
 from .parallel import request_each
 
 CAMPAIGN_PAUSE_S: Final = 0.5
@@ -61,26 +61,23 @@ class Succession:
         return has_changed
 
 
-class Campaigning(Recipe):
-    """The steps that wait for the leadership, even through an outage."""
-
-    async def _run_steps(self, limit: WaitLimit) -> None:
-        """Acquire the election's lock, retrying through outages until ``limit`` is over."""
-        transport = self._step_transport
-        while True:
-            try:
-                await transport.ready(limit.left_ms / 1000 or inf)
-                await self._acquire_by_name(limit)
-                return
-            except LockTimeout as error:
-                if limit.seconds is not None:
-                    raise error.after(limit.seconds) from None
-            except (Unavailable, LockLost) as error:
-                if limit.is_over:
-                    raise
-                transport.core.check_open()
-                transport.log(logging.WARNING, "retrying the campaign for %r after an error: %s", self._name, error)
-                await transport.pause(min(CAMPAIGN_PAUSE_S * transport.core.rng.random(), limit.left_ms / 1000))
+async def campaign(acquirer: Acquirer, limit: WaitLimit) -> None:
+    """Acquire the election's lock, retrying through outages until ``limit`` is over."""
+    transport = acquirer.transport
+    while True:
+        try:
+            await transport.ready(limit.left_ms / 1000 or inf)
+            await acquirer.acquire_by_name(limit)
+            return
+        except LockTimeout as error:
+            if limit.seconds is not None:
+                raise error.after(limit.seconds) from None
+        except (Unavailable, LockLost) as error:
+            if limit.is_over:
+                raise
+            transport.core.check_open()
+            transport.log(logging.WARNING, "retrying the campaign for %r after an error: %s", acquirer.name, error)
+            await transport.pause(min(CAMPAIGN_PAUSE_S * transport.core.rng.random(), limit.left_ms / 1000))
 
 
 async def proclaim(transport: StepTransport, name: str, token: int, value: bytes | str, request: bytes = b"") -> bool:

@@ -51,7 +51,7 @@ def after_fork_in_child(callback: Callable[[], object]) -> None:
 
 
 def process_mutex() -> threading.RLock:
-    """Return the mutex under which a child replaces what it has inherited. No thread of a parent can hold it."""
+    """Return a mutex for short changes to what a child may inherit. No thread of a parent can hold it."""
     return _mutexes.setdefault(current_fork_marker(), threading.RLock())
 
 

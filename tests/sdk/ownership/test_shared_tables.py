@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from operator import attrgetter
 from unittest.mock import Mock
 
@@ -31,12 +30,12 @@ async def test_client_keeps_its_locks_while_other_threads_begin_to_wait(service)
 
 
 @pytest.mark.parametrize("read", [repr, attrgetter("held")], ids=["repr", "held"])
-def test_reentrant_lock_can_be_read_while_another_thread_releases(holdfast_sync_sim, read):
+def test_reentrant_lock_can_be_read_while_it_is_released(holdfast_sync_sim, read):
     lock = holdfast.sync.connect().lock("a", reentrant=True)
-    modules = ("holdfast._client.ownership.nesting", "holdfast._util.index", "holdfast._util.tables")
+    modules = ("holdfast._client.ownership.nesting", "holdfast._util.index")
     for place in itertools.count():
         in_thread(lock.acquire)
-        with Interleaving(partial(in_thread, lock.release), place, modules=modules) as interleaving:
+        with Interleaving(lock.release, place, modules=modules, event="line") as interleaving:
             read(lock)
         if not interleaving.has_acted:
             break

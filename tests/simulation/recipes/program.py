@@ -98,7 +98,7 @@ class Recipe:
     ) -> None:
         """Run ``body`` in the block of ``lock``, with an ``Ask`` for each name. Nothing may be left afterwards."""
         watch, began, wait_ms = self.watch, self.world.now, lock.wait_ms
-        floors = watch.tops.copy() if lock._caller_handle().idle else {}
+        floors = watch.tops.copy() if lock._caller_grant().idle else {}
         levels = watch.levels.copy()
         asks: list[Ask] = []
         try:

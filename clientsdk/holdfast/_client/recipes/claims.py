@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import logging
-from typing import Final, Self
+from typing import Final
 
-from holdfast._steps.base import WaitLimit
-from holdfast._steps.claims import HISTORY_ENTRIES_MAX, WITHDRAWAL, Choice, Claiming, History
+from holdfast._client.lock import Lock
+from holdfast._client.ownership import TaskRecipeOwnership
+from holdfast._steps.base import WaitLimit, new_hold
+from holdfast._steps.claims import HISTORY_ENTRIES_MAX, WITHDRAWAL, Choice, History, claim
 from holdfast._steps.parallel import Parallel
 from holdfast._transport.base import Transport
 from holdfast.core.call import NullWaiter
-from holdfast.errors import (
-    LockLost,
-    NotHeld,
-)
-from holdfast_common.protocol.frames import Options, Reason
+from holdfast.errors import LockLost, NotHeld
+from holdfast_common.protocol.frames import Reason
 
-from .base import BaseRecipe, RecipeLock
+from .base import BaseRecipe, RecipeGrant
 
 BACKOFF_MS: Final = 100.0
 BACKOFF_MS_MAX: Final = 5000.0
@@ -51,64 +50,41 @@ class _NoListener:
         """Ignore the loss, because no work runs under this hold any more."""
 
 
-class BaseClaim(Claiming, BaseRecipe):
-    """The logic of a claim, for both asyncio and threads."""
-
-    def __init__(
-        self, link: Transport, choice: Choice, ttl_ms: int, wait_ms: int, options: Options | None, history: History
-    ) -> None:
-        super().__init__(link, choice.title, ttl_ms, wait_ms, options)
-        self._choice = choice
-        self._history = history
-        self._may_back_off = False
-
-    def _copy(self) -> Self:
-        return type(self)(self._transport, self._choice, self._ttl_ms, self._wait_ms, self._options, self._history)
-
-    async def _run_steps(self, limit: WaitLimit) -> None:
-        await super()._run_steps(limit)
-        if self._hold.has_waited:
-            await Parallel(self._transport).top_up([self._hold])
-            self._check_held()
+class ClaimGrant(RecipeGrant[tuple[Choice, History]]):
+    excludes_copies = False  # A copy can claim another name.
+    _may_back_off = False
 
     @property
-    def name(self) -> str:
-        """The name that was claimed.
+    def _history(self) -> History:
+        return self.plan[1]
 
-        Raises:
-            NotHeld: If no name has been claimed yet.
-        """
-        handle = self._caller_handle()
-        handle._check_unambiguous()
-        hold = handle._hold
-        if not hold.token:
-            raise NotHeld(f"{self._name!r} is not claimed yet: use a 'with' block, or call acquire()")
-        return hold.name
+    async def _run_steps(self, limit: WaitLimit) -> None:
+        await claim(*self.plan, self, limit)
+        if self.hold.has_waited:
+            await Parallel(self.transport).top_up([self.hold])
+            self.check_held()
 
-    async def _done(self, *, wait: bool = True) -> None:
+    async def done(self, *, wait: bool = True) -> None:
         """Withdraw the offer of the claimed name and release its lock. Without ``wait``, only log a failure."""
         await self._check_may_finish()
-        hold = self._hold
+        hold = self.hold
         self._history.backoffs_ms.pop(hold.name, None)
         if wait:
             await self._finish(WITHDRAWAL, waits_for_lease=False)
         else:
             self._history.last_done_group = hold.group
-            self._start_finish(WITHDRAWAL, _LoggingWaiter(self._transport, hold.name), None, waits_for_lease=False)
+            self._start_finish(WITHDRAWAL, _LoggingWaiter(self.transport, hold.name), None, waits_for_lease=False)
 
-    def _on_block_end(self, error: type[BaseException] | None) -> None:
-        self._may_back_off = bool(self._choice.prefix) and (error is None or issubclass(error, Exception))
+    def on_block_end(self, error: type[BaseException] | None) -> None:
+        self._may_back_off = bool(self.plan[0].prefix) and (error is None or issubclass(error, Exception))
 
     async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         """End the block, and delay the release if this client has left the same name unfinished before.
 
-        Without this backoff, work that always fails would use up a CPU core and the tenant's rate. For
-        ``lost_for_certain`` and the result, see the base class.
-
-        :meta private:
+        Without this backoff, work that always fails would use up a CPU core and the tenant's rate.
         """
-        name, backoffs_ms = self._hold.name, self._history.backoffs_ms
-        is_unfinished = self._may_back_off and self._is_valid
+        name, backoffs_ms = self.hold.name, self._history.backoffs_ms
+        is_unfinished = self._may_back_off and self.is_valid
         backoff_ms = backoffs_ms.get(name, 0.0)
         if is_unfinished and backoff_ms:
             self._release_after(backoff_ms)
@@ -120,8 +96,8 @@ class BaseClaim(Claiming, BaseRecipe):
         return loss_error
 
     def _release_after(self, delay_ms: float) -> None:
-        """Let the client hold the lock for another ``delay_ms``, but free this object and its worker at once."""
-        transport, hold = self._transport, self._hold
+        """Let the client hold the lock for another ``delay_ms``, but free its worker at once."""
+        transport, hold = self.transport, self.hold
         transport.log(
             logging.WARNING,
             "%r was left without done() again; it can be claimed again in %g s",
@@ -130,21 +106,35 @@ class BaseClaim(Claiming, BaseRecipe):
         )
         hold.set_listener(_NoListener())
         transport.core.after(delay_ms, hold.cancel_or_release)
-        self._hold = self._new_hold(hold.name, self._wait_ms)
-        self._hold.token = hold.token
+        self.hold = new_hold(self, hold.name, self.wait_ms)
+        self.hold.token = hold.token
         self._note_release()
 
 
-class Claim(BaseClaim, RecipeLock):
+class BaseClaim(BaseRecipe[ClaimGrant]):
+    _grant_class = ClaimGrant
+
+    @property
+    def name(self) -> str:
+        """The name that was claimed.
+
+        Raises:
+            NotHeld: If no name has been claimed yet.
+        """
+        grant = self._caller_grant().check_unambiguous()
+        if not grant.hold.token:
+            raise NotHeld(f"{grant.name!r} is not claimed yet: use a 'with' block, or call acquire()")
+        return grant.hold.name
+
+
+class Claim(BaseClaim, Lock):
     """A lock on any one of several names. Create it with :meth:`holdfast.Client.claim_any`.
 
     Each ``acquire()`` or ``async with`` returns a new claim, which holds the lock on :attr:`name`. It has the
     properties and methods of a :class:`Lock`.
     """
 
-    @property
-    def _excludes_copies(self) -> bool:
-        return False  # A copy can claim another name.
+    _ownership_class = TaskRecipeOwnership
 
     async def done(self, *, wait: bool = True) -> None:
         """Finish the work by withdrawing its offer and releasing the name in one step.
@@ -161,8 +151,8 @@ class Claim(BaseClaim, RecipeLock):
             OutcomeUnknown: If no response arrived in time. The work may be claimed again.
             Unavailable: If the service could not be reached in time. The work may be claimed again.
         """
-        handle = self._caller_handle()
+        grant = self._caller_grant()
         try:
-            await handle._done(wait=wait)
+            await grant.done(wait=wait)
         finally:
-            self._prune_handles(handle)
+            self._ownership.prune(grant)

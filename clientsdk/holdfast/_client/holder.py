@@ -1,0 +1,63 @@
+"""The part of a grant record that differs between tasks and threads."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Self
+
+if TYPE_CHECKING:
+    from holdfast_common.protocol.frames import Reason
+
+    from .grant import GrantRecord
+    from .ownership import AcquireCall, CallPath
+
+
+class Holder:
+    """Describes the task or thread that a grant belongs to, and tells it when the grant ends."""
+
+    owner: Any = None
+    """The task or thread that has acquired or entered the grant. With None, the grant only waits to be released."""
+    job: object = None
+    """The owner's job, if the owner is a pool thread."""
+    path: CallPath | None = None
+    """The call that has acquired the grant. It is None once a block has the grant."""
+    call: AcquireCall | None = None
+    """The same call with its ancestry, if a task has made it."""
+    frame_id = 0
+    """The id of the frame that has entered the block, if another task or thread may resume that frame."""
+
+    def blank(self) -> Self:
+        """Return a holder for the same client that has no owner yet."""
+        raise NotImplementedError
+
+    def give_to(self, owner: object) -> None:
+        self.owner = owner
+
+    def is_owned_by(self, owner: object) -> bool:
+        return owner is not None and self.owner is owner
+
+    @property
+    def running_owner(self) -> Any:
+        """The task or thread that has the grant now, or None if all of them have ended."""
+        raise NotImplementedError
+
+    def has_left_client(self, grant: GrantRecord[Self]) -> bool:
+        """Return whether the program has given up the grant without a release, as by closing the client."""
+        raise NotImplementedError
+
+    def pass_on(self, previous: GrantRecord[Self], grant: GrantRecord[Self]) -> None:
+        """Move the ``lost`` signal to the next grant, because the program may have obtained it before the acquire."""
+        raise NotImplementedError
+
+    def on_dropped(self, grant: GrantRecord[Self]) -> None:
+        """End a grant whose lock object the program has dropped, once the program can no longer rely on it."""
+        raise NotImplementedError
+
+    def notify_loss(self, grant: GrantRecord[Self], reason: Reason) -> None:
+        """Set ``lost`` and call the callbacks."""
+        raise NotImplementedError
+
+    def notify_release(self, grant: GrantRecord[Self]) -> None:
+        """React to the program's own release of a grant that has a ``lost`` signal."""
+
+    def interrupt_block(self, grant: GrantRecord[Self]) -> None:
+        """Interrupt the block that runs under a lost grant. Only a task can be interrupted."""
