@@ -14,7 +14,7 @@ import pytest
 
 import holdfast
 import holdfast.sync
-from holdfast._client import base_lock
+from holdfast._client import grant
 from holdfast._transport.agent import aio, stream
 from holdfast.core.agent.client import AgentCore
 from holdfast.errors import AlreadyHeld, ClientClosed, InvalidArgument, LockLost, LockTimeout, Unavailable
@@ -219,7 +219,7 @@ async def test_lazy_release_is_eager_if_the_agent_holds_locks_for_the_client(sha
                 owner.lock(name, release="lazy").acquire().release()
                 blocking.try_lock(name).release()
 
-    monkeypatch.setattr(base_lock, "LAZY_MS", 600_000.0)
+    monkeypatch.setattr(grant, "LAZY_MS", 600_000.0)
     url = f"holdfast+unix://{shared_agent.path}"
     await asyncio.to_thread(cycles)
     for renew in (True, False):

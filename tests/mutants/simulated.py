@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import holdfast
-from holdfast._client.recipes.claims import Claim
+from holdfast._client.recipes.claims import ClaimGrant
 from holdfast._client.task_holder import TaskGrant, TaskHolder
 from holdfast.core import delegated
 from holdfast.core.agent.client import AgentCore
@@ -34,7 +34,7 @@ from holdfast_shard.machine.table.work import UNLIMITED, WorkBudget
 
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
-_END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, Claim._done, Hold._fail
+_END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, ClaimGrant.done, Hold._fail
 _FINISH, _SESSION, _BEGIN_ENTRY = Marks.finish, LockTable.session, WorkBudget.begin_entry
 
 
@@ -65,7 +65,7 @@ def _fails_for_certain(self: Hold, error: holdfast.HoldfastError) -> None:
     error.definite = True
 
 
-async def _releases_if_not_awaited(self: Claim, *, wait: bool = True) -> None:
+async def _releases_if_not_awaited(self: ClaimGrant, *, wait: bool = True) -> None:
     await (_DONE(self) if wait else self.release())
 
 
@@ -145,7 +145,7 @@ MUTANTS = (
     _mutant("entries have no budget", Promise.IN_TURN, patch(WorkBudget, "begin_entry", _without_budget), _FLOOD),
     _mutant("each folder of a mark is stored", Promise.COUNTED, patch(marks, "Mark", _MarkWithFolders), _FLOOD),
     _mutant(
-        "done(wait=False) only releases", Promise.WORK, patch(Claim, "_done", _releases_if_not_awaited), _DONE_AT_ONCE
+        "done(wait=False) only releases", Promise.WORK, patch(ClaimGrant, "done", _releases_if_not_awaited), _DONE_AT_ONCE
     ),
     _mutant(
         "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "finish", _finishes_without_release), _DONE_AT_ONCE

@@ -9,7 +9,7 @@ import pytest
 import holdfast
 import holdfast.sync
 from holdfast import InvalidArgument, LockLost, NotHeld, Reason
-from holdfast._client import base_lock
+from holdfast._client import grant
 from holdfast._transport.threaded import release_timer
 from holdfast.testing import SyncSimulation
 from tests.sdk.programs import output_at
@@ -52,7 +52,7 @@ def cycle(lock):
 @pytest.fixture
 def no_timer(monkeypatch):
     """Make lazy releases wait for as long as possible, which is an eighth of the timeout."""
-    monkeypatch.setattr(base_lock, "LAZY_MS", 600_000.0)
+    monkeypatch.setattr(grant, "LAZY_MS", 600_000.0)
 
 
 @kinds
@@ -163,8 +163,8 @@ def test_test_kit_frees_the_lock_although_its_clock_stands_still():
 
 PROGRAM = """
 import asyncio, multiprocessing, os, signal, sys, time, holdfast, holdfast.sync
-from holdfast._client import base_lock
-base_lock.LAZY_MS = 600_000.0
+from holdfast._client import grant
+grant.LAZY_MS = 600_000.0
 
 def cycle():
     global client
@@ -186,7 +186,7 @@ ENDINGS = {
     "exit after asyncio": "asyncio.run(cycle_in_task())",
     "end of asyncio.run": "asyncio.run(cycle_in_task()); os._exit(0)",
     "child that closes the client": """
-base_lock.LAZY_MS = 4.0
+grant.LAZY_MS = 4.0
 cycle()
 if not os.fork():
     client.close()

@@ -70,6 +70,10 @@ class _OnGrant(_Forwarder):
 
 
 async def _run_acquire(lock: BaseLock[Any], wait_ms: int | None = None) -> None:
+    """Acquire through the lock object itself, for no task or thread.
+
+    :meta private:
+    """
     grant = lock._ownership.next_grant(None)
     await grant.run_acquire(wait_ms)
     grant.phase = GRANTED

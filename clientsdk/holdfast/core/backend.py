@@ -67,7 +67,7 @@ class RenewableLease(Protocol):
 
 
 class BackendHold(Protocol):
-    """The state of one lock from acquire to release. A released hold can be acquired again."""
+    """The state of one lock from acquire to release. A lock object takes a new hold for each acquire."""
 
     ttl_ms: int
     wait_ms: int
