@@ -66,7 +66,7 @@ def _fails_for_certain(self: Hold, error: holdfast.HoldfastError) -> None:
 
 
 async def _releases_if_not_awaited(self: ClaimGrant, *, wait: bool = True) -> None:
-    await (_DONE(self) if wait else self.release())
+    await (_DONE(self) if wait else self.release_or_raise())
 
 
 def _finishes_without_release(self: Marks, *args: Any, **kwargs: Any) -> Any:
@@ -145,7 +145,8 @@ MUTANTS = (
     _mutant("entries have no budget", Promise.IN_TURN, patch(WorkBudget, "begin_entry", _without_budget), _FLOOD),
     _mutant("each folder of a mark is stored", Promise.COUNTED, patch(marks, "Mark", _MarkWithFolders), _FLOOD),
     _mutant(
-        "done(wait=False) only releases", Promise.WORK, patch(ClaimGrant, "done", _releases_if_not_awaited), _DONE_AT_ONCE
+        "done(wait=False) only releases", Promise.WORK, patch(ClaimGrant, "done", _releases_if_not_awaited),
+        _DONE_AT_ONCE,
     ),
     _mutant(
         "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "finish", _finishes_without_release), _DONE_AT_ONCE
