@@ -31,7 +31,7 @@ _SIMULATION = Simulation()
 
 
 def _counts_from_the_reply(self: Channel, request: int, body: bytes) -> None:
-    batch = self._in_flight.get(request)
+    batch = self._window.in_flight.get(request)
     if batch is not None:
         batch.sent_ms = self._runtime.clock()
     _ANSWERED(self, request, body)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core._stalls import Stalls
-from holdfast.core.base_channel import Channel
+from holdfast.core.send_window import SendWindow
 from holdfast_common.protocol.machines import NO_SHARED_MACHINES
 from holdfast_router.dispatch import nodes
 from holdfast_router.sdk import connection
@@ -22,8 +22,8 @@ def _mutant(name: str, apply: Apply, test: str, file: str = "test_zones.py", kin
 
 
 def _sends_only_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Channel, "_has_room_for_renewals", False)
-    monkeypatch.setattr("holdfast.core.base_channel.KEEPALIVE_BATCHES_MAX", 16)
+    monkeypatch.setattr(SendWindow, "_has_room_for_renewals", False)
+    monkeypatch.setattr("holdfast.core.send_window.KEEPALIVE_BATCHES_MAX", 16)
 
 
 MUTANTS = (

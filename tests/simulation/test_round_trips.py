@@ -142,7 +142,7 @@ def test_keepalive_with_news_is_in_time_although_a_stall_has_hidden_the_distance
     group = operations._core_of(caller.tenant).group_of("a")
 
     async def keep_behind_another_write() -> tuple[float, Any]:
-        group.writes._distance.round_trip_s = 0.0
+        group.writes._window.distance.round_trip_s = 0.0
         other = asyncio.create_task(operations.acquire(operations.caller(KEY, "", b""), Acquire(name="{a}other")))
         await asyncio.sleep(0.01)
         kept = await scene.timed(operations.keep_session(caller, KeepSession(session=session.session)))

@@ -20,6 +20,7 @@ REMOVED = {"holdfast_router.sdk.connection": {"EARLY_MAX": 16, "EARLY_RETRIES_MA
 MOVED_CONTENTS = {
     "holdfast_router.operations.sessions": "holdfast_router.operations.sessions.service",
     "holdfast.core.agent": "holdfast.core.agent.client",
+    "holdfast.core.base_channel": "holdfast.core.send_window",
     "holdfast.cli": "holdfast_cli",
     "holdfast._client.released_names": "holdfast._client.connecting",
 }

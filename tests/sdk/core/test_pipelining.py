@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.core import base_channel
-from holdfast.core.base_channel import OUT_LONG_MS, PIPELINED_BATCHES_MAX
+from holdfast.core import send_window
 from holdfast.core.refusals import SHARE_PAUSES_MS
+from holdfast.core.send_window import OUT_LONG_MS, PIPELINED_BATCHES_MAX
 from holdfast_common.protocol.frames import Kind, QuotaShare
 from tests.sdk.service import TENANT, name_in
 from tests.sdk.world import Peer, World
@@ -45,7 +45,7 @@ def test_late_response_holds_back_the_next_batch_only_briefly(peer: Peer) -> Non
 
 
 def test_pipelining_stops_at_the_limit_of_the_connection(far: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base_channel, "PIPELINED_REQUESTS_MAX", 5)
+    monkeypatch.setattr(send_window, "PIPELINED_REQUESTS_MAX", 5)
     acquire_many(far)
     assert len(far.sent) == 5
 

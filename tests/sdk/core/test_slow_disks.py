@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from holdfast.core.base_channel import PIPELINED_BATCHES_MAX, RENEWAL_GAP_MS
+from holdfast.core.send_window import PIPELINED_BATCHES_MAX, RENEWAL_GAP_MS
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.limits import POOL_FIRST_GROUPS_MAX, SLOTS
