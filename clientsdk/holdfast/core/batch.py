@@ -55,6 +55,9 @@ class _NullCaller:
 
 
 NO_CALLER: Final[OperationCaller] = _NullCaller()
+"""The caller of an operation that a channel may drop."""
+UNAWAITED: Final[OperationCaller] = _NullCaller()
+"""The caller of an operation that must be sent, but whose outcome is not needed."""
 
 
 class Batch:
@@ -151,6 +154,16 @@ class Batch:
         self.waits.append(wait_ms)
         self.callers.append(caller)
         self.full = len(self.callers) >= OPERATIONS_PER_BATCH_MAX or self.size >= _FULL_BYTES
+
+    def respond(self, status: int) -> None:
+        """Give every caller a response with only this status."""
+        for index, (caller, kind) in enumerate(zip(self.callers, self.kinds, strict=True)):
+            caller.on_response(kind, status, 0, 0, None, self.seqs[index] if self.seqs else 0, self.sent_ms)
+
+    def fail(self, error: HoldfastError) -> None:
+        self.expired = True
+        for caller, kind in zip(self.callers, self.kinds, strict=True):
+            caller.on_error(kind, error)
 
     def trace_last(self, trace: TraceContext) -> None:
         self.traces[len(self.callers) - 1] = trace
