@@ -169,7 +169,10 @@ class Tracer:
         return Trace(tenant, interface, root, [root])
 
     def _end_span(self, trace: Trace, span: Span, outcome: str, error: str, now_ns: int) -> None:
-        """End and export a span. The root also ends the client's spans before it, and the last one the trace."""
+        """End and export a span, and archive its trace once all spans have ended.
+
+        The spans before the root stand for the SDK and the agent. They end together with the root.
+        """
         span.end_ns, span.error = max(now_ns, span.start_ns), error
         span.attributes["holdfast.outcome"] = outcome
         if error:
@@ -178,7 +181,8 @@ class Tracer:
             for hop in trace.spans[: trace.spans.index(span)]:
                 hop.end_ns = span.end_ns  # The hop may end slightly later, but the router cannot know that.
         if self.archive is not None and all(each.end_ns for each in trace.spans):
-            # Spans have this machine's time, which may be wrong. Rounding leaves those of a right clock as they are.
+            # Spans have this machine's time, and the archive has the cluster's. The difference is rounded to seconds, so
+            # that the error of its measurement does not move the spans if both clocks agree.
             trace.shift_ms = round(self.archive.now_ms() - time_ns() // 10**6, -3)
             self.archive.store(trace)
         if self._export is not None:
