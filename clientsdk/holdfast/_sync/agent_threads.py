@@ -6,9 +6,7 @@ program has asked to be notified. Background requests run in threads that exit w
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import secrets
 import sys
 import threading
 import time
@@ -20,28 +18,24 @@ from weakref import WeakSet
 
 from holdfast._client import deadlocks
 from holdfast._transport.agent.blocking import AgentConnection
-from holdfast._transport.api_keys import key_source_of
+from holdfast._transport.agent.factory import create_core
 from holdfast._transport.base import log
 from holdfast._transport.exit_handlers import install_exit_handlers
 from holdfast._transport.reporting import reporter_of
-from holdfast._transport.threaded.transport import run_user_callback
+from holdfast._transport.threaded.call import send_wakeup
+from holdfast._transport.threaded.transport import ThreadedCallbacks
 from holdfast._transport.threads import CallbackThread, start_thread
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
-from holdfast._util.clock import boottime_ms, wall_ms
+from holdfast._util.clock import boottime_ms
 from holdfast._util.interruptible import acquire_in_steps
-from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 from holdfast._util.tables import members_of
-from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
-from holdfast.core.agent.keys import KeyFileWatcher
 from holdfast.core.agent.pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.agent import Lost
-from holdfast_common.protocol.frames import Kind, Options, encode
-from holdfast_common.protocol.limits import PROTOCOL_VERSION
-from holdfast_common.protocol.messages import Hello, Role
+from holdfast_common.protocol.frames import Kind, Options
 from holdfast_common.protocol.stream import open_socket
 
 if TYPE_CHECKING:
@@ -77,7 +71,7 @@ class CompletedWaiter:
         return _EMPTY_ITERATOR
 
 
-class BlockingAgentTransport:
+class BlockingAgentTransport(ThreadedCallbacks):
     """The blocking transport for locks that are held through the agent.
 
     It implements :class:`holdfast._sync.process.ThreadTransport` and ``core.agent.client.AgentTransport``.
@@ -98,6 +92,7 @@ class BlockingAgentTransport:
         router_client: ProcessClient,
         telemetry: Telemetry | bool,
     ) -> None:
+        super().__init__()
         self.path = address.agent
         self.has_routers = bool(address.hosts)
         self._router_client = router_client
@@ -107,20 +102,11 @@ class BlockingAgentTransport:
         self._alarm = threading.Lock()
         """A mutex that is released to wake the timer thread. Unlike an event, it is safe to use in a signal handler."""
         self._queue = CallbackThread(_THREAD_NAME)
-        self._notifications = CallbackThread("holdfast news")
-        self._callbacks = CallbackThread("holdfast callbacks")
         self._listeners: list[Callable[[bool], object]] = []
         self._connections: WeakSet[AgentConnection] = WeakSet()
-        keys = key_source_of(api_key)
-        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
-        current_fork_marker()
         install_exit_handlers()
         self._throttle_log = ThrottleLog(boottime_ms, self.log)
-        self.core = AgentCore(
-            self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER
-        )
-        if keys.has_file:
-            self.core.pool.key_file = KeyFileWatcher(keys, self.core)
+        self.core = create_core(self, api_key, timeout_s)
         self.core.on_connection = self._notify_listeners
         deadlocks.register(self)
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)
@@ -143,8 +129,7 @@ class BlockingAgentTransport:
         self._queue.submit(lambda: self.start(step()))
 
     def wake(self) -> None:
-        with contextlib.suppress(RuntimeError):  # The alarm has already been released.
-            self._alarm.release()
+        send_wakeup(self._alarm)
         if not self._timer_mutex.locked() and not self.core.closed and not sys.is_finalizing():
             start_thread(_THREAD_NAME, self._run_timer)
 
@@ -239,16 +224,6 @@ class BlockingAgentTransport:
         except BaseException:
             self._queue.submit(callback)
             raise
-
-    def notify(self, callback: Callable[[T], object], value: T) -> None:
-        """Run a non-blocking callback in a background thread.
-
-        Use :meth:`submit_user_callback` for the program's own callbacks.
-        """
-        self._notifications.submit(partial(callback, value))
-
-    def submit_user_callback(self, callback: Callable[[T], object], value: T) -> None:
-        self._callbacks.submit(partial(run_user_callback, callback, value))
 
     def watch_losses(self) -> None:
         self.core.watch_losses()

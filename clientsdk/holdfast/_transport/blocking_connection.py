@@ -8,13 +8,15 @@ import ssl
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast._transport.opening import TLS_SETUP, connect_socket
+from holdfast._transport.opening import connect_socket
 from holdfast._util.fork import delaying_forks
 from holdfast.errors import Unavailable
 from holdfast_common.protocol.limits import MESSAGE_BYTES_MAX
+from holdfast_common.protocol.security.tls import TrustStore
 from holdfast_common.protocol.stream import Splitter, pack
 from holdfast_common.protocol.text.addresses import join_address
 
+TLS_SETUP: Final = "the setup of TLS"
 RECEIVED_BYTES: Final = 65_536
 """The maximum number of bytes read at once."""
 UNSENT_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
@@ -24,8 +26,8 @@ UNSENT_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
 class BlockingConnection:
     """A connection that one thread at a time may use. All connection errors, including TLS errors, are ``OSError``."""
 
-    def __init__(self, address: str, port: int, host: str, tls: ssl.SSLContext | None, limit_s: float) -> None:
-        """Connect to the router. Each step may take up to ``limit_s``."""
+    def __init__(self, address: str, port: int, host: str, tls: TrustStore | None, limit_s: float) -> None:
+        """Connect to the router, trusting the CAs that the CA file contains now. Each step may take up to ``limit_s``."""
         self._socket = connect_socket(address, port, limit_s)
         self.peer = join_address(address, port)
         self._splitter = Splitter()
@@ -40,7 +42,7 @@ class BlockingConnection:
                 self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if tls is not None and port:
                 with delaying_forks(TLS_SETUP):
-                    self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+                    self._tls = tls.current().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
                 self._handshake(self._tls)
         except BaseException:
             self._socket.close()

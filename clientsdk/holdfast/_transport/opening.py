@@ -4,24 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from holdfast._util.fork import delaying_forks
 from holdfast_common.protocol.security.tls import TrustStore
 from holdfast_common.protocol.stream import open_connection, open_socket
 from holdfast_common.protocol.text.addresses import join_address
 
-TLS_SETUP: Final = "the setup of TLS"
-
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.Protocol)
-
-
-def current_context(trust: TrustStore) -> ssl.SSLContext:
-    """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
-    with delaying_forks(TLS_SETUP):
-        return trust.current()
 
 
 def connect_socket(address: str, port: int, limit_s: float) -> socket.socket:

@@ -181,8 +181,8 @@ class Tracer:
             for hop in trace.spans[: trace.spans.index(span)]:
                 hop.end_ns = span.end_ns  # The hop may end slightly later, but the router cannot know that.
         if self.archive is not None and all(each.end_ns for each in trace.spans):
-            # Spans have this machine's time, and the archive has the cluster's. The difference is rounded to seconds, so
-            # that the error of its measurement does not move the spans if both clocks agree.
+            # Spans have this machine's time, and the archive has the cluster's. The difference is rounded to seconds,
+            # so that the error of its measurement does not move the spans if both clocks agree.
             trace.shift_ms = round(self.archive.now_ms() - time_ns() // 10**6, -3)
             self.archive.store(trace)
         if self._export is not None:

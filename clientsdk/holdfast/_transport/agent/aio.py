@@ -5,24 +5,20 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 from typing import Final
 
 from holdfast._transport.agent import steps
+from holdfast._transport.agent.factory import create_core
 from holdfast._transport.agent.steps import Suspension
-from holdfast._transport.agent.stream import AgentStream, MultiplexedConnection, connect
+from holdfast._transport.agent.stream import AgentStream, MultiplexedConnection
 from holdfast._transport.aio import AsyncTransport
-from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.forgotten import RECHECK_S
 from holdfast._transport.url import Address
-from holdfast._util.clock import boottime_ms, wall_ms
-from holdfast._util.process_id import FORK_MARKER, current_fork_marker
-from holdfast.core.agent.client import AgentCore
+from holdfast._util.clock import boottime_ms
 from holdfast.core.agent.hold import REFRESH_AFTER_FRACTION, AgentHold
-from holdfast.core.agent.keys import KeyFileWatcher
 from holdfast.core.agent.pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.core.grant import HELD, Listener
@@ -31,9 +27,8 @@ from holdfast.core.runtime import BUCKET_MS, Waiter, complete, fail
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.agent import AgentMsg, Lost, Release
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.limits import PROTOCOL_VERSION
-from holdfast_common.protocol.messages import Hello, Role
 from holdfast_common.protocol.security.tls import ClientTls
+from holdfast_common.protocol.stream import open_socket
 
 PERIOD_MS: Final = 500.0
 BUSY_ACQUIRES: Final = 500
@@ -121,14 +116,7 @@ class AsyncAgentTransport:
         self._period_ends_ms = 0.0
         self.on_period_start: Callable[[], None] = lambda: None
         """A callback for the first acquire of each period."""
-        keys = key_source_of(api_key)
-        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
-        current_fork_marker()
-        self.core = AgentCore(
-            self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER
-        )
-        if keys.has_file:
-            self.core.pool.key_file = KeyFileWatcher(keys, self.core)
+        self.core = create_core(self, api_key, timeout_s)
         self.core.is_timer_passive = False
 
     # The interface for locks and the client.
@@ -277,7 +265,7 @@ class AsyncAgentTransport:
             return False
         if self._stream is None or not self._stream.is_open:
             try:
-                connect(self.path).close()
+                open_socket(self.path, 0, 0.0).close()
             except OSError as error:
                 return isinstance(error, BlockingIOError)  # The agent's backlog is full.
         return True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import socket
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -17,7 +16,7 @@ from holdfast.core.runtime import REQUEST_ID_MAX
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
 from holdfast_common.protocol.messages import Msg, Refusal
-from holdfast_common.protocol.stream import Splitter, pack
+from holdfast_common.protocol.stream import Splitter, open_socket, pack
 
 UNSENT_BYTES_MAX: Final = 16 << 20
 """The limit on unsent data. Above it, the agent counts as stopped and the connection is closed."""
@@ -33,18 +32,6 @@ _THROTTLED: Final = int(AgentMsg.THROTTLED)
 _REFUSED: Final = int(Msg.REFUSED)
 
 
-def connect(path: str) -> socket.socket:
-    """Connect without blocking. Raise ``BlockingIOError`` if the agent's backlog is full."""
-    stream = socket.socket(socket.AF_UNIX)
-    try:
-        stream.setblocking(False)
-        stream.connect(path)
-    except BaseException:
-        stream.close()
-        raise
-    return stream
-
-
 class AgentStream:
     """The socket and its pending requests. A request's step is resumed with the response, or with an ``OSError``."""
 
@@ -58,7 +45,7 @@ class AgentStream:
         self._loop = loop
         self._on_lost = on_lost
         self._on_throttled = on_throttled
-        self._socket = connect(path)
+        self._socket = open_socket(path, 0, 0.0)  # The socket never blocks.
         self._splitter = Splitter()
         self._last_request_id = 0
         self._pending: dict[int, tuple[Suspension, float, int, bytes]] = {}
@@ -177,13 +164,10 @@ class AgentStream:
         now_ms = boottime_ms()
         while self.is_open and self._pending and self._read() and boottime_ms() < now_ms + CHECK_MS:
             pass  # If the loop was blocked, the responses may have arrived long ago.
-        for request_id in [
-            request_id for request_id, (_, until_ms, _, _) in self._pending.items() if until_ms <= now_ms
-        ]:
-            if request_id in self._pending:
-                self._pending.pop(request_id)[0].resume(
-                    TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
-                )
+        overdue = [request_id for request_id, (_, until_ms, _, _) in self._pending.items() if until_ms <= now_ms]
+        for request_id in overdue:
+            if request := self._pending.pop(request_id, None):
+                request[0].resume(TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response"))
         if not self.is_open or not self._pending:
             self._stop_timer()
         elif self._is_pong_overdue(now_ms - self._pinged_ms - PING_MS):
