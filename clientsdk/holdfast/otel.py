@@ -2,7 +2,7 @@
 
 A span or a histogram record costs several times as much CPU as the SDK spends on the operation itself. To keep the
 overhead low, the SDK creates no span below an unsampled parent, keeps its counters as plain numbers that the provider
-polls, and times only a sample of the locks.
+polls, and times only a sample of the locks. All tables are lock-free (:mod:`holdfast._util.tables`).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import contextvars
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -168,18 +168,21 @@ class _Totals(dict[str, Total]):
         # With a defaultdict, two threads could each get a total of their own.
         return self.setdefault(label, Total())
 
+    def observe(self, label: str, options: object) -> list[Observation]:
+        return [Observation(float(total.count), {label: value}) for value, total in self.copy().items()]
+
 
 class _Instruments:
     """The instruments that all clients of one provider share. A provider ignores a second instrument of the same
     name."""
 
-    def __init__(self, provider: MeterProvider) -> None:
+    def __init__(self, provider: MeterProvider, counters: dict[str, _Totals]) -> None:
         meter = provider.get_meter(SCOPE)
 
         def counter(name: str, unit: str, label: str, description: str) -> _Totals:
-            totals = _Totals()
+            totals = counters.setdefault(name, _Totals())
             meter.create_observable_counter(
-                f"holdfast.client.{name}", [lambda options: _to_observations(totals, label)], unit, description
+                f"holdfast.client.{name}", [partial(totals.observe, label)], unit, description
             )
             return totals
 
@@ -202,14 +205,12 @@ class _Instruments:
         self.wait = histogram("wait.duration", "Seconds that a sample of acquires took, by `outcome`")
         self.hold = histogram("hold.duration", "Seconds for which a sample of locks was held, by `outcome`")
         # Export this series from the start. An alert on an increase would miss the first loss in a new series.
-        self.holds["lost"] = Total()
-
-
-def _to_observations(totals: Mapping[str, Total], label: str) -> list[Observation]:
-    return [Observation(float(total.count), {label: value}) for value, total in dict(totals).items()]
+        self.holds.setdefault("lost", Total())
 
 
 _instruments: Final[WeakKeyDictionary[MeterProvider, _Instruments]] = WeakKeyDictionary()
+_counters: Final[WeakKeyDictionary[MeterProvider, dict[str, _Totals]]] = WeakKeyDictionary()
+"""The totals by counter name. Threads that create a provider's instruments at the same time must share them."""
 _GLOBAL_PROVIDER_KEY: Final = metrics.NoOpMeterProvider()
 """The dictionary key for the global provider, whose identity changes when the application sets it."""
 
@@ -218,7 +219,7 @@ def _instruments_of(configured: MeterProvider | None) -> _Instruments:
     provider = configured or metrics.get_meter_provider()
     key = _GLOBAL_PROVIDER_KEY if provider is metrics.get_meter_provider() else provider
     if key not in _instruments:
-        _instruments[key] = _instruments.get(provider) or _Instruments(provider)
+        _instruments[key] = _instruments.get(provider) or _Instruments(provider, _counters.setdefault(key, {}))
     return _instruments[key]
 
 

@@ -75,7 +75,7 @@ class BlockingAgentTransport(ThreadedCallbacks):
     """The blocking transport for locks that are held through the agent.
 
     It implements :class:`holdfast._sync.process.ThreadTransport` and ``core.agent.client.AgentTransport``.
-    Requests that the agent's protocol does not support are sent through ``router_client``.
+    Requests that the agent's protocol does not support are sent through ``router_client``. Its tables are lock-free.
     """
 
     hold = AgentHold
@@ -268,7 +268,7 @@ class BlockingAgentTransport(ThreadedCallbacks):
         self.core.watch_losses()
 
     def _notify_listeners(self, connected: bool) -> None:
-        for callback in self._listeners:
+        for callback in self._listeners.copy():
             self.submit_user_callback(callback, connected)
 
     async def ready(self, limit_s: float) -> None:

@@ -41,6 +41,7 @@ It then keeps the connection open for ``DEADLINE_MS``. It runs in the background
 """
 
 _prepared: Final[weakref.WeakSet[Transport]] = weakref.WeakSet()
+"""The transports whose release is arranged (lock-free). A second release would have no effect."""
 
 
 def release_after_exit(transport: Transport, *, only_renewed: bool) -> None:

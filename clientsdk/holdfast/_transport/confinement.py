@@ -81,6 +81,7 @@ def from_environment() -> Confinement | None:
 
 source: Callable[[], Confinement | None] = from_environment
 """The function that returns the confinement of the calling thread. The test kit replaces it in its own process."""
+# The clusters that tests have started. Both tables are lock-free.
 _routers: set[tuple[str, int]] = set()
 _keys: set[str] = set()
 

@@ -14,6 +14,7 @@ from holdfast._util.fork import notice_fork
 SIGTERM_GRACE_S: Final = 10.0
 """How long a process may take to unwind after SIGTERM."""
 
+# Only imports append to these lists, which are lock-free.
 _handlers: Final[list[Callable[[], None]]] = []
 _reasons_to_skip: Final[list[Callable[[], bool]]] = []
 
@@ -28,7 +29,7 @@ def at_exit(handler: Callable[[], None]) -> Callable[[], None]:
 
     def unless_skipped() -> None:
         notice_fork()
-        if not any(applies() for applies in _reasons_to_skip):
+        if not any(applies() for applies in _reasons_to_skip.copy()):
             handler()
 
     _handlers.append(unless_skipped)
@@ -67,7 +68,7 @@ def _run_exit_handlers(waits_for_threads: bool) -> None:
     def run_handlers() -> None:
         for thread in others if waits_for_threads else ():
             thread.join()
-        for handler in _handlers:
+        for handler in _handlers.copy():
             handler()
 
     if others and waits_for_threads:

@@ -23,6 +23,7 @@ ConnectionSettings = tuple[Address, str, float, ClientTls]
 
 _numbers: Final = count()
 _origins: Final[weakref.WeakValueDictionary[int, Origin]] = weakref.WeakValueDictionary()
+"""The origins by number (lock-free)."""
 
 
 class Kit(Protocol):

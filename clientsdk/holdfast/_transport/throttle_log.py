@@ -21,6 +21,7 @@ class ThrottleLog:
         self._clock = clock
         self._log = log
         self._logged_ms: dict[str, float] = {}
+        """The time of each quota's last warning (lock-free)."""
 
     def note(self, refusal: Refusal) -> None:
         """Log that a quota has throttled the client, unless that was logged recently."""

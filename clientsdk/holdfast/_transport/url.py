@@ -54,6 +54,7 @@ _IGNORED_VARIABLES: Final = re.compile(rf"HOLDFAST_(TEST_.+|(NODE|ROUTER|AGENT)_
 These are the variables of tests, those set by Kubernetes, and the settings that servers check themselves.
 """
 _warned: Final[set[str]] = set()
+"""The unknown variables that have caused a warning (lock-free)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ _POLL_S: Final = 0.001
 
 log = logging.getLogger("holdfast")
 
-# No mutex guards these two, because a signal handler may fork. Each side writes its entry before it reads the other's.
+# All tables are lock-free, because a signal handler may fork. Each side writes its entry before it reads the other's.
 _no_fork_sections: Final[dict[object, tuple[int, str, float]]] = {}
 """The thread, the subject and the start time of each running :func:`delaying_forks` block."""
 _forking_threads: Final[set[int]] = set()
@@ -70,7 +70,7 @@ def _run_child_hooks() -> None:
             return
         try:
             _running_marker = marker
-            for hook in _child_hooks:
+            for hook in _child_hooks.copy():
                 hook()
             _marker, _pid = marker, pid
         finally:

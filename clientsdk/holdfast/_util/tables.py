@@ -1,4 +1,9 @@
-"""Reads tables that other threads may be changing, without a mutex."""
+"""Reads tables that other threads may be changing, without a mutex.
+
+A table that a signal handler, a finalizer or a fork hook uses is *lock-free*, because a mutex could deadlock there.
+Each access is one operation of a built-in container, which is atomic with or without the GIL. A loop runs over a copy:
+``table.copy()``, ``list(table)``, ``list(table.values())``, ``valuerefs()`` or :func:`members_of`.
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,9 @@ async def test_client_keeps_its_locks_while_other_threads_begin_to_wait(service)
         with holdfast.sync.connect(service.url, KEY) as client, client.lock("a") as lock:
             # Real threads enter this table only in the first milliseconds of a call, which a test cannot arrange.
             calls, finished_call = lock.transport._sleeping_calls, type("Call", (), {"is_done": True, "wake": Mock()})
-            with Interleaving(lambda: calls.setdefault(finished_call()), modules=type(lock.transport).__module__):
+            with Interleaving(
+                lambda: calls.setdefault(id(call := finished_call()), call), modules=type(lock.transport).__module__
+            ):
                 client.get("b")
             calls.clear()
             assert lock.owned()

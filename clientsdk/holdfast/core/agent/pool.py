@@ -162,7 +162,7 @@ class AgentPool:
         self._on_lost = on_lost
         self._reclaim = reclaim
         self.idle_connections: deque[Connection] = deque()
-        """The idle connections, most recently used first, so that :meth:`post` finds its connection at once."""
+        """The idle connections (lock-free), most recently used first, so that :meth:`post` finds its own at once."""
         self.agent_instance = ""
         """The id of the agent instance that knows this process's locks."""
         self.tenant, self.signing_key = 0, b""
