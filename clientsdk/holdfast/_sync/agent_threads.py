@@ -32,6 +32,7 @@ from holdfast._util.interruptible import acquire_in_steps
 from holdfast._util.tables import members_of
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.agent.pool import Connection, Step
+from holdfast.core.call import Answer, NullWaiter
 from holdfast.core.client import LOOK_MS
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.agent import Lost
@@ -40,7 +41,6 @@ from holdfast_common.protocol.stream import open_socket
 
 if TYPE_CHECKING:
     from holdfast._sync.process import ProcessClient
-    from holdfast.core.call import Answer
     from holdfast.core.lease import GroupClient
     from holdfast.otel import Telemetry
 
@@ -51,16 +51,10 @@ _EMPTY_ITERATOR: Final = cast(Generator[None, None, None], iter(()))
 T = TypeVar("T")
 
 
-class CompletedWaiter:
-    """A waiter that the core always completes before it is awaited."""
+class CompletedWaiter(NullWaiter):
+    """A waiter that the core always completes before it is awaited. Operations on holds return no result."""
 
     _error: BaseException | None = None
-
-    def done(self) -> bool:
-        return False
-
-    def set_result(self, result: Any, /) -> None:
-        """Do nothing, because operations on holds return no result."""
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._error = exception

@@ -27,7 +27,7 @@ class BlockingConnection:
     """A connection that one thread at a time may use. All connection errors, including TLS errors, are ``OSError``."""
 
     def __init__(self, address: str, port: int, host: str, tls: TrustStore | None, limit_s: float) -> None:
-        """Connect to the router, trusting the CAs that the CA file contains now. Each step may take up to ``limit_s``."""
+        """Connect to the router, with the current contents of the CA file. Each step may take up to ``limit_s``."""
         self._socket = connect_socket(address, port, limit_s)
         self.peer = join_address(address, port)
         self._splitter = Splitter()
@@ -53,21 +53,19 @@ class BlockingConnection:
             try:
                 with delaying_forks(TLS_SETUP):
                     tls.do_handshake()
-                done = True
+                break
             except ssl.SSLWantReadError:
-                done = False
+                self._socket.sendall(self._outgoing.read())
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
                     # Send the TLS alert that says why the handshake failed.
                     self._socket.sendall(self._outgoing.read())
                 raise
-            self._socket.sendall(self._outgoing.read())
-            if done:
-                return
             data = self._socket.recv(RECEIVED_BYTES)
             if not data:
                 raise ConnectionResetError("the router closed the connection")
             self._incoming.write(data)
+        self._socket.sendall(self._outgoing.read())
 
     def set_nonblocking(self) -> None:
         """Switch the socket to non-blocking mode."""

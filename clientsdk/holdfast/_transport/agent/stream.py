@@ -154,8 +154,7 @@ class AgentStream:
     # Deadlines.
 
     def _schedule_check(self, due_ms: float, now_ms: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._stop_timer()
         self._timer_ms = due_ms
         self._timer = self._loop.call_later(max(due_ms - now_ms, 0.0) / 1000, self._check_deadlines)
 
