@@ -2,7 +2,7 @@
 
 A table that a signal handler, a finalizer or a fork hook uses is *lock-free*, because a mutex could deadlock there.
 Each access is one operation of a built-in container, which is atomic with or without the GIL. A loop runs over a copy:
-``table.copy()``, ``list(table)``, ``list(table.values())``, ``valuerefs()`` or :func:`members_of`.
+``table.copy()``, ``list(table)``, ``list(table.values())``, ``valuerefs()`` or :func:`members_of`, but not ``tuple``.
 """
 
 from __future__ import annotations
