@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from types import TracebackType
 from typing import Self
 
@@ -43,10 +42,10 @@ class ReentrantLock(Nesting, Lock):
             raise grant.record.not_held_error()
 
     async def __aenter__(self) -> Self:
-        task, acquire = asyncio.current_task(), NestedAcquire(self._callbacks, True)
+        acquire = NestedAcquire(self._callbacks, True)
         self._acquires.identify_block(acquire)
-        assert task is not None, "coroutines run in tasks"
-        callers = self._ownership.note_attempt(task)
+        task, callers = self._ownership.identify_block()
+        self._ownership.note_failure(task, callers)  # until the block has its grant
         if (grant := self._adopt(acquire, task)) is not None:
             with self._confirming(acquire, grant):
                 await grant.record.confirm()

@@ -7,10 +7,9 @@ from types import TracebackType
 from typing import Self
 
 from holdfast._client.nesting import Nesting
-from holdfast._client.ownership import CallPath, NestedAcquire, ReentrantGrant, ThreadCaller, ThreadNesting
+from holdfast._client.ownership import CallPath, NestedAcquire, ReentrantGrant, ThreadNesting
 from holdfast._util.blocks import detect_skipped_exit, watch_block
 
-from .holder import ThreadGrant
 from .lock import Lock
 
 
@@ -23,13 +22,11 @@ class ReentrantLock(Nesting, Lock):
         super()._set_up(template, client)
         self._bind(template._process)
 
-    def _acquire(self, wait_ms: int | None, caller: ThreadCaller, path: CallPath | None) -> Self:
-        self._acquire_or_nest(NestedAcquire(self._callbacks), wait_ms, caller, path)
+    def _acquire(self, wait_ms: int | None, path: CallPath | None) -> Self:
+        self._acquire_or_nest(NestedAcquire(self._callbacks), wait_ms, path)
         return self
 
-    def _acquire_or_nest(
-        self, acquire: NestedAcquire, wait_ms: int | None, caller: ThreadCaller, path: CallPath | None
-    ) -> None:
+    def _acquire_or_nest(self, acquire: NestedAcquire, wait_ms: int | None, path: CallPath | None) -> None:
         """Add the acquire to the calling thread's grant, or request the lock if the thread does not hold it."""
         owner, lock = self._acquires.current_owner(), None
         try:
@@ -42,14 +39,16 @@ class ReentrantLock(Nesting, Lock):
                 self._follow_client()
                 with self._ownership.mutex:
                     lock = self._new_lock()
-                _give_to(caller, lock._grant, in_block=acquire.is_block)
-                self._record_grant(acquire, lock._acquire(wait_ms, caller, path), owner)
+                lock._grant.in_block = acquire.is_block
+                self._record_grant(acquire, lock._acquire(wait_ms, path), owner)
             else:
-                _give_to(caller, grant.record, in_block=grant.has_block)
+                self._ownership.give_to_caller(grant.record)
+                grant.record.in_block = grant.has_block
                 if self._callbacks:
                     self._watch_losses(grant.record)
-            self._ownership.note_success(caller)
+            self._ownership.note_success()
         except BaseException:
+            self._ownership.note_failure()
             self._end_statement(acquire)
             if lock is not None:
                 lock._grant.holder.abandon_block(lock._grant)
@@ -74,10 +73,9 @@ class ReentrantLock(Nesting, Lock):
     def __enter__(self) -> Self:
         acquire = NestedAcquire(self._callbacks, True, statement=watch_block(self))
         self._acquires.identify_block(acquire)
-        caller = self._ownership.note_attempt()
         if acquire.statement is not None:
             acquire.statement.clean_up = partial(self._end_statement, acquire)
-        self._acquire_or_nest(acquire, None, caller, None)
+        self._acquire_or_nest(acquire, None, None)
         return self
 
     def _end_statement(self, acquire: NestedAcquire) -> None:
@@ -101,8 +99,3 @@ class ReentrantLock(Nesting, Lock):
             raise
         if error is None and grant.acquires and not grant.record.is_valid:
             raise grant.record.not_held_error()
-
-
-def _give_to(caller: ThreadCaller, record: ThreadGrant, *, in_block: bool) -> None:
-    record.holder.owner, record.holder.job = caller
-    record.in_block = in_block
