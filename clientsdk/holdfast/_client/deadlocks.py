@@ -50,9 +50,9 @@ _WAIT_WARNING: Final = "long wait: %s"
 _NESTING_ADVICE: Final = "; to nest blocks on one name, create both locks with reentrant=True"
 
 _transports: Final[weakref.WeakValueDictionary[int, Any]] = weakref.WeakValueDictionary()
-"""All transports of this process. A task or thread may hold a lock through one and wait through another."""
+"""All transports of this process (lock-free). A caller may hold a lock through one and wait through another."""
 _holdings: Final[weakref.WeakValueDictionary[bytes, Holdings]] = weakref.WeakValueDictionary()
-"""The latest holdings of each tenant, by signing key. They are shared, because a process may have many clients."""
+"""The latest holdings of each tenant, by signing key (lock-free). The clients of a process share them."""
 
 
 class HangHandler(logging.NullHandler):

@@ -7,7 +7,7 @@ Each access is one operation of a built-in container, which is atomic with or wi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import sys
 from contextlib import suppress
 from itertools import chain, islice
 from typing import Any, TypeVar
@@ -16,10 +16,12 @@ from weakref import WeakSet
 T = TypeVar("T")
 
 
-def first_keys(table: dict[T, Any], count: int, order: Callable[[Any], Iterator[T]] = iter) -> list[T]:
-    """Return up to ``count`` keys without copying the others. ``order`` is ``iter`` or ``reversed``."""
+def newest_keys(table: dict[T, Any], count: int) -> list[T]:
+    """Return up to ``count`` keys, newest first."""
+    if "free-threading" in sys.version:
+        return list(table)[::-1][:count]
     # Threads can switch between two calls. With the lazy ``map``, ``list`` both creates and consumes the iterator.
-    return list(islice(chain.from_iterable(map(order, (table,))), count))
+    return list(islice(chain.from_iterable(map(reversed, (table,))), count))
 
 
 def members_of(table: WeakSet[T]) -> list[T]:

@@ -20,7 +20,7 @@ from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost, NotHeld
 from holdfast_common.protocol.frames import Options, Reason
 
-Plan = TypeVar("Plan", bound=tuple[Any, ...])
+Plan = TypeVar("Plan")
 G = TypeVar("G", bound="RecipeGrant[Any]")
 
 
@@ -144,7 +144,7 @@ class BaseRecipe(BaseLock[Any], Generic[G]):
     """
 
     def __init__(
-        self, link: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, *plan: Any
+        self, link: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, plan: Any
     ) -> None:
         super().__init__(link, name, ttl_ms, wait_ms, options, None, True)
         self._own_grant.plan = plan
@@ -166,7 +166,7 @@ class BaseRecipe(BaseLock[Any], Generic[G]):
 
     def _arguments(self) -> tuple[Any, ...]:
         grant = self._own_grant
-        return grant.name, grant.ttl_ms, grant.wait_ms, grant.options, *grant.plan
+        return grant.name, grant.ttl_ms, grant.wait_ms, grant.options, grant.plan
 
     def _clone(self) -> Self:
         if not isinstance(callbacks := self._grant.callbacks, CallbackChain):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast._client.lock import Lock
 from holdfast._client.ownership import TaskRecipeOwnership
@@ -50,13 +50,14 @@ class _NoListener:
         """Ignore the loss, because no work runs under this hold any more."""
 
 
-class ClaimGrant(RecipeGrant[tuple[Choice, History]]):
+class ClaimPlan(NamedTuple):
+    choice: Choice
+    history: History
+
+
+class ClaimGrant(RecipeGrant[ClaimPlan]):
     excludes_copies = False  # A copy can claim another name.
     _may_back_off = False
-
-    @property
-    def _history(self) -> History:
-        return self.plan[1]
 
     async def _run_steps(self, limit: WaitLimit) -> None:
         await claim(*self.plan, self, limit)
@@ -68,22 +69,22 @@ class ClaimGrant(RecipeGrant[tuple[Choice, History]]):
         """Withdraw the offer of the claimed name and release its lock. Without ``wait``, only log a failure."""
         await self._check_may_finish()
         hold = self.hold
-        self._history.backoffs_ms.pop(hold.name, None)
+        self.plan.history.backoffs_ms.pop(hold.name, None)
         if wait:
             await self._finish(WITHDRAWAL, waits_for_lease=False)
         else:
-            self._history.last_done_group = hold.group
+            self.plan.history.last_done_group = hold.group
             self._start_finish(WITHDRAWAL, _LoggingWaiter(self.transport, hold.name), None, waits_for_lease=False)
 
     def on_block_end(self, error: type[BaseException] | None) -> None:
-        self._may_back_off = bool(self.plan[0].prefix) and (error is None or issubclass(error, Exception))
+        self._may_back_off = bool(self.plan.choice.prefix) and (error is None or issubclass(error, Exception))
 
     async def exit_block(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         """End the block, and delay the release if this client has left the same name unfinished before.
 
         Without this backoff, work that always fails would use up a CPU core and the tenant's rate.
         """
-        name, backoffs_ms = self.hold.name, self._history.backoffs_ms
+        name, backoffs_ms = self.hold.name, self.plan.history.backoffs_ms
         is_unfinished = self._may_back_off and self.is_valid
         backoff_ms = backoffs_ms.get(name, 0.0)
         if is_unfinished and backoff_ms:

@@ -36,7 +36,7 @@ class _LeaderState:
 
     pid: int = field(default_factory=os.getpid)
     holds: dict[Hold, int | None] = field(default_factory=dict)
-    """The holds of this process's leaders, each with the id of the thread that has left the leader's block, or None."""
+    """The leaders' holds (lock-free), each with the id of the thread that has left the leader's block, or None."""
     prune_at: int = 0
     """The number of holds at which those that have ended are removed."""
     got_sigterm: bool = False
