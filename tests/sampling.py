@@ -1,7 +1,8 @@
 """A pytest plugin that thins out the variants of long tests in a fixed way: ``--sample``.
 
-CI passes the option unless it runs in full. Each test function and each holder scenario keeps a third of its variants.
-The long tests of our own tools, and most of those that run older releases, are left out.
+CI passes the option unless it runs in full. Each test function keeps a third of its variants. In the holders' matrix,
+each scenario and each way to hold a lock keeps an eighth. The long tests of our own tools, and most of those that run
+older releases, are left out.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import pytest
 
 from .suites import keep_only
 
+MATRIX = "tests/system/holders/test_contract.py::test_holder_keeps_the_contract"
 THINNED = re.compile(r"tests/(loadtests|sdk/fencing|simulation|system/(?!kubernetes|monitoring|repository))")
 """The folders in which each variant costs a cluster, a program or a simulated run."""
 ALWAYS = re.compile(
@@ -45,15 +47,17 @@ def sample(tests: Iterable[str]) -> set[str]:
     for test in filterfalse(ONLY_IN_FULL.search, tests):
         if ALWAYS.search(test) or not THINNED.match(test):
             kept.add(test)
-        families[test.partition("-" if "test_holder_keeps_the_contract" in test else "[")[0]].append(test)
-    for variants in families.values():
+        function, _, parameters = test.partition("[")
+        for part in parameters.split("-") if function == MATRIX else [""]:
+            families[function, part].append(test)
+    for (function, _), variants in families.items():
         variants.sort(key=lambda test: (test not in kept, blake2b(test.encode()).digest()))
-        kept.update(variants[: ceil(len(variants) / 3)])
+        kept.update(variants[: max(ceil(len(variants) / 8), 2) if function == MATRIX else ceil(len(variants) / 3)])
     return kept
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", action="store_true", help="run a fixed third of the variants of costly tests")
+    parser.addoption("--sample", action="store_true", help="run a fixed sample of the variants of costly tests")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -43,6 +43,19 @@ def with_aliases(path: str) -> str:
     return os.pathsep.join(filter(None, (str(HERE / "aliases"), path)))
 
 
+def unedited_tests(tree: Path, checkout: Path) -> list[Path]:
+    """Return the release's test files that the checkout still runs as they were, with the helpers of their folder."""
+
+    def is_same(file: Path) -> bool:
+        current = checkout / file.relative_to(tree)
+        return current.is_file() and current.read_bytes() == file.read_bytes()
+
+    edited = {file for file in tree.glob("tests/**/*.py") if not is_same(file)}
+    # The root has only plugins, which select tests and clean their environment.
+    edited |= {file.parent for file in edited if not file.match("test_*.py")} - {tree / "tests"}
+    return [file for file in sorted(tree.glob("tests/**/test_*.py")) if edited.isdisjoint([file, *file.parents])]
+
+
 def run_release(version: str, options: list[str]) -> int:
     """Run the tests of one release, and return pytest's exit code."""
     with tempfile.TemporaryDirectory(prefix=f"holdfast-{version}-") as folder:
@@ -63,6 +76,9 @@ def run_release(version: str, options: list[str]) -> int:
             *("-o", f"testpaths={' '.join(paths)}", "-m", "not soak", "--continue-on-collection-errors"),
             "--tb=native",  # Other styles parse the source of each expected failure, which can crash Python 3.11.2.
         ]
+        if "--edited" in options:
+            options = [option for option in options if option != "--edited"]
+            command += [f"--ignore={file.relative_to(tree)}" for file in unedited_tests(tree, ROOT)]
         # The release's containers see the checkout only if it is on PYTHONPATH.
         folders = [os.environ.get("PYTHONPATH", ""), *dict.fromkeys(str(each.parent) for each in PACKAGE_FOLDERS)]
         environment = os.environ | {"PYTHONPATH": with_aliases(os.pathsep.join(filter(None, folders)))}
