@@ -8,19 +8,14 @@ import time
 from typing import Final
 
 _HAS_CLOCKS: Final = hasattr(time, "clock_gettime")
+_CLOCK_NAME: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
 
-if sys.platform != "darwin" and _HAS_CLOCKS and hasattr(time, "CLOCK_BOOTTIME"):
-
-    def boottime_ms() -> float:
-        """Return the time in milliseconds. Unlike ``time.monotonic``, CLOCK_BOOTTIME includes time spent in suspend."""
-        return time.clock_gettime(time.CLOCK_BOOTTIME) * 1000.0
-
-elif _HAS_CLOCKS and sys.platform == "darwin":
+if _HAS_CLOCKS and hasattr(time, _CLOCK_NAME):
+    _CLOCK: Final[int] = getattr(time, _CLOCK_NAME)
 
     def boottime_ms() -> float:
-        """Return the time in milliseconds. Unlike ``time.monotonic``, this macOS clock includes time spent in
-        suspend."""
-        return time.clock_gettime(time.CLOCK_MONOTONIC) * 1000.0
+        """Return the time in milliseconds. Unlike ``time.monotonic``, this clock includes time spent in suspend."""
+        return time.clock_gettime(_CLOCK) * 1000.0
 
 else:
 
