@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
 from functools import cache
 from typing import Any, TypeVar
@@ -50,10 +51,10 @@ def current_task() -> asyncio.Task[Any] | None:
 
 
 async def in_thread(function: Callable[[], T]) -> T:
-    """Call ``function`` in a thread. It runs to its end even if the caller is cancelled."""
+    """Call ``function`` in a thread, with the caller's context. It runs to its end even if the caller is cancelled."""
     if current_task() is None:
         return function()
-    return await asyncio.shield(asyncio.wrap_future(executor().submit(function)))
+    return await asyncio.shield(asyncio.wrap_future(executor().submit(copy_context().run, function)))
 
 
 def sleep(seconds: float) -> None:

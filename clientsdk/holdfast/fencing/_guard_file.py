@@ -20,6 +20,7 @@ import errno
 import os
 import secrets
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -87,8 +88,6 @@ class _LockFile:
         return True
 
     def close(self) -> None:
-        if self not in _open_files:
-            return
         try:
             with suppress(OSError, Busy):
                 if self._temporary and self.lock(fcntl.LOCK_EX):
@@ -96,13 +95,14 @@ class _LockFile:
             with suppress(OSError):  # closing is not enough while a child that is about to exec has the descriptor
                 fcntl.flock(self.descriptor, fcntl.LOCK_UN)
         finally:
-            _open_files.discard(self)
+            with _fork_lock:
+                _open_files.discard(self)
             os.close(self.descriptor)
 
 
 _open_files: Final[set[_LockFile]] = set()
 _fork_lock: Final = threading.RLock()
-"""A mutex that prevents forks between opening a file and recording it in ``_open_files``."""
+"""The mutex of ``_open_files``. It also prevents forks between opening a file and recording it there."""
 
 
 def _close_in_child() -> None:
@@ -124,7 +124,8 @@ class Admission:
         self._target = target
         self._resource = resource
         self._pid = os.getpid()
-        self._mutex = threading.Lock()
+        self._mutex = threading.RLock()
+        """The mutex of the fields below, once a block has made this object visible to other threads."""
         self._ref_count = 1
         self._exclusive = True
         self._is_first_token = False
@@ -179,7 +180,8 @@ class Admission:
 
     def check(self, token: int) -> int:
         """Return the newest token, or raise ``TokenTooOld`` if it is newer than ``token``."""
-        stored = _read_token(self._lock_files[0].descriptor)
+        with self._mutex:
+            stored = _read_token(self._lock_files[0].descriptor)
         if stored and not stored.isdigit():
             raise ValueError(f"{self.file} holds no fencing token: write the newest one of {self._resource!r} into it")
         newest_token = int(stored or b"0")
@@ -195,11 +197,19 @@ class Admission:
             if self.is_held:
                 self.check(token)
 
+    def commit(self, token: int, change: Callable[[], object]) -> None:
+        """Check ``token`` and call ``change``, before a nested block in another thread can record a newer token."""
+        with self._mutex:
+            self.check(token)
+            change()
+
     def sync(self) -> None:
         """Sync the token to disk, because the process that recorded it may have died before doing so."""
-        self._lock_files[0].repair_permissions()
-        fsync(self._lock_files[0].descriptor)
-        if self._is_first_token:
+        with self._mutex:
+            guard_file, is_first_token = self._lock_files[0], self._is_first_token
+        guard_file.repair_permissions()
+        fsync(guard_file.descriptor)
+        if is_first_token:
             sync_directory(self.file.parent)
 
     def allow_takeover(self) -> None:

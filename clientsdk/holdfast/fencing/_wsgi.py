@@ -8,6 +8,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, suppress
+from contextvars import copy_context
 from http import HTTPStatus
 from io import BufferedReader
 from tempfile import SpooledTemporaryFile
@@ -59,6 +60,7 @@ class WSGIExchange:
         self._is_guarded = False
         self._sharable_guard: Any = None
         self._mutex = threading.RLock()
+        """The mutex of ``_idle_since``. While that is set, the watchdog may use the guard and the iterable under it."""
         self._idle_since: float | None = None
         self._watchdog_stop: threading.Event | None = None
         self._request_body = SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115 (it lives until close)
@@ -197,8 +199,9 @@ class WSGIExchange:
                 self._idle_since = time.monotonic()
                 if self._watchdog_stop is None:
                     self._watchdog_stop = stop = threading.Event()
+                    run = copy_context().run  # A guard that requests share finds this request's block by its context.
                     threading.Thread(
-                        target=self._run_watchdog, args=(stop,), name="holdfast-fencing", daemon=True
+                        target=run, args=(self._run_watchdog, stop), name="holdfast-fencing", daemon=True
                     ).start()
 
     def _run_watchdog(self, stop: threading.Event) -> None:

@@ -14,12 +14,14 @@ import asyncio
 import os
 import random
 import secrets
+import threading
 import time
 from ast import literal_eval
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from types import TracebackType
@@ -52,9 +54,21 @@ _PAUSE_S_MAX: Final = 0.04
 T = TypeVar("T")
 _random: Final = random.SystemRandom()
 _waiters: Final[WeakValueDictionary[tuple[Path, int], set[_GuardBackoff]]] = WeakValueDictionary()
+_mutex: Final = threading.RLock()
+"""The mutex of ``_waiters``, its sets, and each guard's ``_blocks``. It is never held during I/O."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_mutex.acquire, after_in_parent=_mutex.release, after_in_child=_mutex.release)
 
-_enclosing_admissions: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
-"""The guard admissions of the enclosing blocks. A nested block shares them, because waiting for them would deadlock."""
+_enclosing_blocks: ContextVar[tuple[_Block, ...]] = ContextVar("holdfast.fencing.files", default=())
+"""The blocks around the caller. A nested block shares their admissions, because waiting for them would deadlock."""
+
+
+@dataclass(frozen=True, eq=False)
+class _Block:
+    """One entry into a guard. It is never reused, so a late action cannot affect another caller's block."""
+
+    guard: Guard
+    admission: Admission
 
 
 class GuardTimeout(Rejected, TimeoutError):
@@ -92,31 +106,25 @@ class Guard:
         self._wait_s = seconds_of(wait, "wait")
         self._target = target
         self._is_synced = False
-        self._with_blocks: dict[object, tuple[Admission, WithBlock | None]] = {}
-        self._admissions: list[Admission] = []
+        self._blocks: dict[_Block, WithBlock | None] = {}
 
     def __repr__(self) -> str:
         return f"<Guard {self._resource!r} token={self._token}>"
 
     def __enter__(self) -> None:
-        block = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
-        key, admission = object(), self._retry(self._acquire_and_sync)
-        self._push_admission(admission)
-        if block is not None:
-            block.clean_up = lambda: self._leave_block(key)
-        self._with_blocks[key] = admission, block
+        statement = watch_block(self, lambda: None)  # first, because other greenlets run during the wait
+        self._begin_block(self._retry(self._acquire_and_sync), statement)
 
     @detect_skipped_exit
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        blocks, own = self._with_blocks.copy(), self._own_admission()
-        self._leave_block(([key for key in blocks if blocks[key][0] is own] or [*blocks])[-1])
+        self._end_block().leave()
 
     async def __aenter__(self) -> None:
         with closing(_GuardBackoff(self)) as backoff:
             while True:
                 attempt = executor().submit(copy_context().run, self._acquire_and_sync)
                 try:
-                    self._push_admission(await asyncio.wrap_future(attempt))
+                    self._begin_block(await asyncio.wrap_future(attempt))
                     break
                 except Busy as busy:
                     await asyncio.sleep(backoff.pause_after(busy))
@@ -127,17 +135,19 @@ class Guard:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        await in_thread(self._pop_admission(self._own_admission()).leave)
+        await in_thread(self._end_block().leave)
 
     def share(self) -> None:
         """Admit other blocks with the same token from now on. Newer tokens still wait for the end of this block."""
-        for admission in self._admissions[-1:]:
-            admission.share(self._token)
+        entered = [block for block in _enclosing_blocks.get() if block.guard is self]
+        for block in self._own_blocks()[-1:]:
+            if block in entered or not entered:  # Otherwise the caller's block has ended.
+                block.admission.share(self._token)
 
     def check(self) -> None:
         """Raise :class:`~holdfast.fencing.TokenTooOld` if a newer token waits for the end of this shared block."""
-        for admission in self._admissions[-1:]:
-            admission.check_while_held(self._token)
+        for block in self._own_blocks()[-1:]:
+            block.admission.check_while_held(self._token)
 
     def _retry(self, attempt: Callable[[], T]) -> T:
         with closing(_GuardBackoff(self)) as backoff:
@@ -150,9 +160,8 @@ class Guard:
 
     def _join_enclosing(self) -> Admission | None:
         """Reuse the file lock of an enclosing ``with`` block on the same resource, or return None."""
-        return next(
-            (each for each in _enclosing_admissions.get() if each.file == self._file and each.join(self._token)), None
-        )
+        admissions = (block.admission for block in _enclosing_blocks.get())
+        return next((each for each in admissions if each.file == self._file and each.join(self._token)), None)
 
     def _acquire(self) -> Admission:
         """Lock the guard file and record the token in it, without waiting. Return the held file lock."""
@@ -172,28 +181,31 @@ class Guard:
             raise
         return admission
 
-    def _leave_block(self, key: object) -> None:
-        """End a ``with`` block, even one that an exception from a signal handler has left without ``__exit__``."""
-        if entry := self._with_blocks.pop(key, None):
-            self._pop_admission(entry[0]).leave()
+    def _own_blocks(self) -> list[_Block]:
+        """Return the caller's running blocks, or else all, because a block may end in another context."""
+        with _mutex:
+            return [block for block in _enclosing_blocks.get() if block in self._blocks] or list(self._blocks)
 
-    def _own_admission(self) -> Admission:
-        """Return the file lock of the caller's innermost block, or else that of the latest block."""
-        return ([each for each in _enclosing_admissions.get() if each in self._admissions] or self._admissions)[-1]
+    def _begin_block(self, admission: Admission, statement: WithBlock | None = None) -> None:
+        block = _Block(self, admission)
+        if statement is not None:
+            statement.clean_up = lambda: self._clean_up(block)
+        with _mutex:
+            self._blocks[block] = statement
+        _enclosing_blocks.set((*(each for each in _enclosing_blocks.get() if each.admission.is_held), block))
 
-    def _push_admission(self, admission: Admission) -> None:
-        """Remember a held file lock, also in a context variable through which nested blocks can reuse it."""
-        self._admissions.append(admission)
-        _enclosing_admissions.set((*(each for each in _enclosing_admissions.get() if each.is_held), admission))
+    def _end_block(self, block: _Block | None = None) -> Admission:
+        """Forget a block, by default the caller's innermost. Return its file lock for the caller to release."""
+        with _mutex:
+            block = block or self._own_blocks()[-1]
+            del self._blocks[block]
+        _enclosing_blocks.set(tuple(each for each in _enclosing_blocks.get() if each is not block))
+        return block.admission
 
-    def _pop_admission(self, admission: Admission) -> Admission:
-        """Forget a block's file lock, and return it for the caller to release."""
-        self._admissions.remove(admission)
-        enclosing = list(_enclosing_admissions.get())
-        with suppress(ValueError):  # the block may end in another context than it began in
-            enclosing.remove(admission)
-        _enclosing_admissions.set(tuple(enclosing))
-        return admission
+    def _clean_up(self, block: _Block) -> None:
+        """End a block if an exception from a signal handler has left it without ``__exit__``."""
+        with suppress(KeyError):
+            self._end_block(block).leave()
 
     def _replace(self, target: Path, content: memoryview) -> None:
         """Make one attempt to write ``target``. Raise :class:`Busy` if the guard is in use or was taken over."""
@@ -220,7 +232,7 @@ class Guard:
             try:
                 if not is_same_file(temp_path, descriptor):
                     raise FileNotFoundError
-                os.replace(temp_path, target)
+                admission.commit(self._token, lambda: os.replace(temp_path, target))
             except FileNotFoundError:
                 admission.check(self._token)
                 raise Busy from None
@@ -237,8 +249,9 @@ class Guard:
             admission.sync()
             if not outer_admission:
                 stack.close()
-                stack.callback(self._acquire().leave)
-            target.unlink(missing_ok=True)
+                admission = self._acquire()
+                stack.callback(admission.leave)
+            admission.commit(self._token, lambda: target.unlink(missing_ok=True))
 
 
 class _GuardBackoff:
@@ -249,13 +262,16 @@ class _GuardBackoff:
         self._remaining_s = guard._wait_s
         self._counted_until_s = time.monotonic()
         self._pause_s = _PAUSE_S_PER_WAITER
-        self._waiters = _waiters.setdefault((guard._file, guard._token), set())
+        with _mutex:
+            self._waiters = _waiters.setdefault((guard._file, guard._token), set())
 
     def pause_after(self, busy: Busy) -> float:
         """Return the seconds until the next attempt, or raise :class:`GuardTimeout`."""
         now_s = time.monotonic()
-        self._waiters.add(self)
-        pause_s = max(self._pause_s, len(self._waiters) * _PAUSE_S_PER_WAITER) * _random.uniform(0.5, 1)
+        with _mutex:
+            self._waiters.add(self)
+            pause_s = max(self._pause_s, len(self._waiters) * _PAUSE_S_PER_WAITER)
+        pause_s *= _random.uniform(0.5, 1)
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
         elapsed_s, self._counted_until_s = now_s - self._counted_until_s, now_s
         if isinstance(self._guard._wait_s, _DefaultWait) and isinstance(busy, BusyWithoutOlderToken):
@@ -266,7 +282,8 @@ class _GuardBackoff:
         return min(self._remaining_s, pause_s)
 
     def close(self) -> None:
-        self._waiters.discard(self)
+        with _mutex:
+            self._waiters.discard(self)
 
 
 def _release_abandoned_attempt(attempt: Future[Admission]) -> None:

@@ -249,6 +249,7 @@ class _ReceiptKeys:
     def __init__(self) -> None:
         self._id = secrets.token_hex(8)
         self._lock = threading.RLock()
+        """The mutex of ``_reserved`` and ``_last_number``."""
         self._reserved: set[str] = set()
         self._last_number = 0
 
@@ -264,7 +265,8 @@ class _ReceiptKeys:
         try:
             yield key, call_number
         finally:
-            self._reserved.remove(key)
+            with self._lock:
+                self._reserved.remove(key)
 
 
 @lru_cache(maxsize=1)
