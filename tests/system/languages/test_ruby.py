@@ -142,3 +142,50 @@ p Holdfast.new
         assert running.said() == 'ttl must be a number of seconds, got "30"'
         assert running.said() == 'wait must be a number of seconds, got "5"'
         assert running.said() == f"#<Holdfast {cluster.http_url}>"
+
+
+def test_exception_from_another_thread_at_any_place_leaves_no_thread_and_no_used_lock(cluster):
+    program = """
+$stdout.sync = true
+Cancelled = Class.new(StandardError)
+holdfast = Holdfast.new
+(1..).each do |place|
+  passed = 0
+  # Ruby delivers such an exception when a method or block returns. Thread#raise respects handle_interrupt.
+  trace = TracePoint.new(:return, :b_return, :c_return) do |point|
+    Thread.current.raise(Cancelled) if point.path.end_with?('holdfast.rb') && (passed += 1) == place
+  end
+  trace.enable(target_thread: Thread.current) { holdfast.hold("place-#{place}", ttl: 300) { puts _1.name } }
+  break
+rescue Cancelled
+  next
+end
+sleep 0.02 until Thread.list.one?
+puts 'done'
+"""
+    with Program([*RUBY, program], cluster) as running:
+        names = list(iter(running.said, "(the end)"))
+    assert names.pop() == "done"
+    assert len(names) > 10
+    assert not [name for name in names if state(cluster, name)["held"]]
+
+
+def test_loss_just_after_the_block_is_raised_once_and_as_a_standard_error(cluster):
+    program = """
+$stdout.sync = true
+begin
+  Holdfast.new.hold('ending') do |lock|
+    TracePoint.new(:call) do |trace|
+      trace.disable
+      puts "held #{lock.token}"
+      sleep 0.02 until Thread.pending_interrupt?
+    end.enable(target: lock.method(:release))
+  end
+rescue StandardError => e
+  puts "#{e.reason} #{Thread.pending_interrupt?}"
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        break_lock(cluster, "ending")
+        assert running.said() == "forced false"
