@@ -1,7 +1,7 @@
 """A pytest plugin that thins out the variants of long tests in a fixed way: ``--sample``.
 
 CI passes the option unless it runs in full. Each test function and each holder scenario keeps a third of its variants.
-The long tests of our own tools, and most of those that run older releases, are left out.
+The long tests of our own tools, and most of those that run older releases, are left out, as is Go's race detector.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ ONLY_IN_FULL = re.compile(
       loadtests/test_(?!locust|floods|elastic) | tests/(compatibility|mutants)/  # tests of benchmarks and other tools
     | released/test_(backups|changing_shape|key_recover|moves|moving_slots|pools)\.py  # clusters with older releases
     | test_documented_commands_install_earlier_release
+    | test_go_client_has_no_data_race  # it compiles Go's standard library, which takes a minute
     """,
     re.VERBOSE,
 )

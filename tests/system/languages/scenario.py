@@ -32,13 +32,15 @@ def php_curl() -> str:
     return "PHP has no curl extension" if found.returncode else ""
 
 
-def build_go(source: str, folder: Path, client: Path = CLIENTS / "go" / "holdfast.go") -> Path:
+def build_go(
+    source: str, folder: Path, client: Path = CLIENTS / "go" / "holdfast.go", flags: Sequence[str] = ()
+) -> Path:
     """Compile a program that uses the Go client, and return its executable."""
     (folder / "holdfast").mkdir()
     shutil.copy(client, folder / "holdfast")
     (folder / "program.go").write_text(source)
     (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
-    subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
+    subprocess.run(["go", "build", *flags, "-o", "program", "."], cwd=folder, check=True)
     return folder / "program"
 
 
