@@ -27,7 +27,8 @@ from .stress import LONG_TTL_S, Call, check_exclusion, run_calls
 HERE = Path(__file__).parent
 RUBY = ["ruby", "-w", HERE / "stress.rb"]
 CALLS = 240
-UNRENEWED_TTL_S = 1.25
+SHORT_TTL_S = 2
+UNRENEWED_TTL_S = 2.5
 """The TTL by which the proxy recognizes the holds that must expire."""
 
 pytestmark = pytest.mark.long
@@ -72,10 +73,11 @@ def random_call(chance, stolen, taken):
     delay_s = chance.random() * chance.choice([0.001, 0.01, 0.1])
     wait_s = chance.choice([0, 0.05, 0.3])
     event = chance.choice(["none", "cancel", "cancel-release", "share"])
-    # In Java, a loss that a second thread has observed counts as reported.
-    name, ttl_s = chance.choice([(stolen, 1), (taken, LONG_TTL_S)] if event != "share" else [(stolen, 1)])
+    name, ttl_s = stolen, SHORT_TTL_S
+    if event != "share" and chance.random() < 0.5:  # In Java, a second thread could be the one that learns of the loss.
+        name, ttl_s = taken, LONG_TTL_S
     if chance.random() < 0.5:  # No other caller or steal frees this lock if the client fails to.
-        name, ttl_s = unique_text(), 1 if event == "cancel" else LONG_TTL_S
+        name, ttl_s = unique_text(), SHORT_TTL_S if event == "cancel" else LONG_TTL_S
     return Call(name, ttl_s, wait_s, work_s, event, delay_s)
 
 
@@ -115,7 +117,7 @@ def stress(run, rival, first_seed):
     def stress(command):
         chance, stolen, taken = random.Random(first_seed), unique_text(), unique_text()
         expiring = [Call(unique_text(), UNRENEWED_TTL_S, work_s=10, event=event) for event in ("none", "share")]
-        renewed = Call(unique_text(), 1, work_s=1.5, event="share")
+        renewed = Call(unique_text(), SHORT_TTL_S, work_s=2.5, event="share")
         blocked = Call(unique_text(), wait_s=60, event="cancel", delay_s=0.1)
         calls = [*expiring, renewed, blocked, Call(blocked.name, wait_s=0.1)]
         calls += [random_call(chance, stolen, taken) for _ in range(CALLS)]
@@ -208,3 +210,29 @@ def test_java_client_reports_a_loss_although_another_thread_calls_held_during_th
 
     (result,) = run(java, [call], take_before_release)
     assert result.outcome == "lost" or result.release_s >= 2  # After a stall, the client repeats the release.
+
+
+def late_grants_then_outage():
+    """Return a ``should_cut`` that responds with six grants that have no time left, and then cuts three requests."""
+    grant = b'event: granted\ndata: {"token": 1, "lock_id": "id", "secret": "secret", "expires_in_ms": 0}\n\n'
+    responses = [b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(grant), grant)] * 6
+    responses += [b""] * 3
+
+    def should_cut(connection, data, *, is_request):
+        if is_cut := bool(responses) and b'"wait_ms"' in data:
+            connection.client.sendall(responses.pop(0))
+        return is_cut
+
+    return should_cut
+
+
+@needs("go")
+def test_go_client_does_not_lengthen_its_pauses_after_late_grants(run, go):
+    (result,) = run(go, [Call(unique_text())], late_grants_then_outage())
+    assert result.outcome == "ok"
+
+
+@needs("javac")
+def test_java_client_does_not_lengthen_its_pauses_after_late_grants(run, java):
+    (result,) = run(java, [Call(unique_text())], late_grants_then_outage())
+    assert result.outcome == "ok"
