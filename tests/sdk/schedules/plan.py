@@ -1,0 +1,140 @@
+"""Draws a program from a seed. Durations are in ticks, whose length depends on the stage."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from random import Random
+
+from .kinds import KINDS
+
+LOSSES = ("steal", "steal-now", "break", "break-own", "expire", "outage", "max_duration", "no-renewal")
+"""The events that can take a grant from its holder."""
+SHAPES = ((1, 2), (2, 2), (3, 1), (1, 1, 1), (2, 1, 1), (2, 1, 1), (1, 2, 2), (2, 2, 2), (1, 1, 1, 1), (3, 2, 1, 1))
+"""The numbers of steps of a program's callers."""
+BLOCK_FORMS = ("block", "decorator", "name_function", "stack", "early_release")
+DETACHED_FORMS = ("hand_over", "release_elsewhere", "end_elsewhere")
+"""The forms in which a helper thread or task finishes the call."""
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A time that is ``notes`` lines of the trace and then ``turns`` iterations of the event loop away."""
+
+    notes: int
+    turns: int
+
+
+@dataclass(frozen=True)
+class Step:
+    """One use of a lock object."""
+
+    form: str
+    """The name of the method in ``threads`` or ``tasks``."""
+    pause: int
+    work: int
+    turns: int
+    """The iterations of the event loop that a task adds to the pause and the work."""
+    timeout: int
+    habits: frozenset[str]
+    wrapper: str
+    """The asyncio function through which a task awaits explicit calls."""
+    interruption: str | None
+    moment: Moment
+    """The time of the interruption, from the start of the call."""
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, [self.form, self.wrapper, self.interruption, *sorted(self.habits)]))
+
+
+class Plan:
+    def __init__(self, seed: int, *, has_tasks: bool, is_simulated: bool, without: Collection[str] = ()) -> None:
+        rng = self._rng = Random(seed)
+        self.seed, self.has_tasks, self._without = seed, has_tasks, without
+        self.kind_name = rng.choice([*KINDS, "exclusive", "exclusive", "exclusive", "reentrant", "claim"])
+        self.kind = KINDS[self.kind_name]
+        self.sharing = rng.choices(["one object", "two objects", "new objects", "own names"], [12, 2, 2, 1])[0]
+        self.has_jobs = rng.random() < 0.35
+        """Whether each step is a job of a pool thread, or a task of its own."""
+        self.wait = rng.choice([0, 1, 2, None, None])
+        self.listens = rng.random() < 0.3
+        self.collects = rng.random() < 0.15
+        self.events = self._draw_events(is_simulated)
+        self.has_losses = any(event in LOSSES for event in self.events)
+        self._forms = rng.choices(self._allowed(self._possible_forms()), k=rng.randint(1, 3))
+        self._interruption_rate = rng.choice([0, 0.3, 0.6] if has_tasks else [0, 0, 0.4])
+        self.scripts = [[self._draw_step() for _ in range(steps)] for steps in rng.choice(SHAPES)]
+
+    def __str__(self) -> str:
+        events = ", ".join(self.events) or "no events"
+        return f"{self.kind_name}, {self.sharing}, wait={self.wait}, jobs={self.has_jobs}, {events}"
+
+    def _allowed(self, words: Iterable[str]) -> list[str]:
+        return [word for word in words if word not in self._without]
+
+    def _draw_events(self, is_simulated: bool) -> dict[str, Moment]:
+        weights = {"compete": 8, "steal": 2, "steal-now": 3, "break": 3, "break-own": 6, "reconnect": 1}
+        if is_simulated:
+            weights |= {"expire": 3, "outage": 1, "reconnect": 4}
+        if self.kind_name != "election":
+            weights["max_duration"] = 1
+        if not (self.kind.is_recipe or self.kind.has_session):
+            weights["no-renewal"] = 1
+        events = self._rng.choices(list(weights), list(weights.values()), k=self._rng.choice([0, 0, 1, 1, 2]))
+        return {event: self._draw_moment(12) for event in self._allowed(events)}
+
+    def _draw_moment(self, notes: int) -> Moment:
+        return Moment(self._rng.randrange(notes), self._rng.choice([0, 0, 0, 1, 2, 3, 4, 6]))
+
+    def _possible_forms(self) -> list[str]:
+        kind = self.kind
+        forms = ["block", "block", "block", "decorator", "stack", "explicit", "timed", "acquire_and_enter"]
+        forms += ["hand_over", "observe"]
+        if kind.is_plain or self.kind_name == "claim":
+            forms.append("attempt")
+        if not kind.is_recipe or self.kind_name == "once":
+            forms.append("name_function")
+        if not kind.has_levels:
+            forms.append("early_release")
+        # With several grants, of which some may be lost, the SDK can only guess which one a stranger releases.
+        if kind.has_one_grant and not self.has_losses:
+            forms.append("release_elsewhere")
+        if not self.has_tasks or (self.has_jobs and not kind.has_levels):
+            forms.append("end_elsewhere")
+        return forms
+
+    def _draw_step(self) -> Step:
+        rng, form = self._rng, self._rng.choice(self._forms)
+        rates = {
+            "raises": 0.8 if self.kind_name == "once" else 0.15,
+            "keeps-error": 0.5,
+            "collects": 0.3 * self.collects,
+            "verifies": 0.7 if self.has_losses else 0.3,
+            "renews": 0.1,
+            "nests": 0.5 * self.kind.has_levels,
+            "breaks": 0.6 * ("break-own" in self.events),
+            "awaits-loss": 0.3 * self.has_losses,
+        }
+        if self.has_tasks:
+            interruptions = [] if form in DETACHED_FORMS else ["cancel", "cancel", "time-limit"]
+        else:
+            # Only these forms promise to clean up after an exception at any place.
+            is_safe = form in ("block", "decorator", "explicit", "timed")
+            interruptions = ["signal-uses-client", *["signal", "signal", "signal-in-wait"] * is_safe]
+        interruptions = self._allowed(interruptions)
+        interruption = rng.choice(interruptions) if interruptions and rng.random() < self._interruption_rate else None
+        # A helper task can succeed while its caller is cancelled, and the program would have to release that grant.
+        wrappers = ["gather", "shield", "wait_for", "create_task"] * (
+            self.has_tasks and not interruption and form not in BLOCK_FORMS
+        )
+        return Step(
+            form=form,
+            pause=rng.choice([0, 0, 0, 1, 2]),
+            work=rng.choice([0, 1, 1, 2, 4]),
+            turns=rng.choice([0, 0, 0, 1, 2, 5, 9]),
+            timeout=rng.randrange(3),
+            habits=frozenset(self._allowed(habit for habit, rate in rates.items() if rng.random() < rate)),
+            wrapper=rng.choice([""] * 4 + self._allowed(wrappers)),
+            interruption=interruption,
+            moment=self._draw_moment(6),
+        )
