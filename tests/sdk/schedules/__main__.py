@@ -43,7 +43,7 @@ def parse_options() -> argparse.Namespace:
         nargs="+",
         default=[],
         metavar="WORD",
-        help="leave out forms, events or habits, as traces name them",
+        help="leave out kinds, forms, events or habits, as traces name them",
     )
     add("--counts", action="store_true", help="print the numbers of each kind of lock, call, event and error")
     add("--servers-python", default=sys.executable, metavar="PATH", help="the Python that runs the real servers")

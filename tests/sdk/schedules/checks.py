@@ -150,7 +150,7 @@ class Call:
     def __init__(self, record: Record, step: Step, name: str, wait_s: float | None) -> None:
         self.record, self.step, self.name, self.wait_s = record, step, name, wait_s
         self.tokens: dict[str, int] = {}
-        self.is_interrupted = self.was_granted = self.has_failed = False
+        self.is_interrupted = self.was_granted = self.has_left = self.has_failed = False
         self._plan, self._stage = record.plan, record.stage
         self._must_report_loss = False
         self._started_s = record.stage.now_s()
@@ -198,6 +198,7 @@ class Call:
 
     def leave(self) -> None:
         self.record.inside.remove(self)
+        self.has_left = True
         self.record.note("leaves")
 
     def _tokens_of(self, lock) -> dict[str, int]:

@@ -3,42 +3,56 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter
+from functools import cache
 from random import Random
 from types import FrameType
 
 from .places import module_of
 from .threads import ThreadProgram
 
-PRIME = 1_000_003
-HOLD_UPS_MAX = 12
+FUNCTION_RATE = 0.06
+"""The share of programs that select a function which every program calls."""
+HOLD_UPS_MAX = 16
 HOLD_UPS_PER_PLACE_MAX = 3
 _RESUMABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class HoldUps:
-    """Selects a few functions, and a few places in them, so that a rare place gets as much attention as a busy one."""
+    """Selects some functions, and some places in them, with a preference for the code that few programs reach.
 
-    def __init__(self, program: ThreadProgram) -> None:
-        self._program, self._record = program, program.record
+    ``popularity`` counts the earlier programs that have reached each function and place.
+    """
+
+    def __init__(self, program: ThreadProgram, popularity: Counter) -> None:
+        self._program, self._record, self._popularity = program, program.record, popularity
         self._rng = Random(f"places {program.plan.seed}")
-        self._factor = self._rng.randrange(1, PRIME)
-        self._place_rate = self._rng.choice([0.05, 0.15, 0.4])
+        self._place_rate = self._rng.choice([0.1, 0.2, 0.4])
         self._left = HOLD_UPS_MAX
-        self._left_at: dict[tuple[str, int], int] = {}
+        self._left_at: dict[tuple[int, int], int] = {}
+        popularity["programs"] += 1
+        self.wants = cache(self._draw_function)
 
-    def wants(self, key: int) -> bool:
-        return key * self._factor % PRIME < PRIME // 10
+    def _draw_function(self, key: int) -> bool:
+        is_wanted = self._draw(key, FUNCTION_RATE, "programs")
+        self._popularity[key, "wanted"] += is_wanted
+        return is_wanted
 
-    def visit(self, frame: FrameType, *, is_start: bool) -> None:
+    def _draw(self, subject: object, rate: float, whole: object) -> bool:
+        """Return true at the rate, divided by the subject's share of the whole."""
+        self._popularity[subject] += 1
+        return self._rng.random() < min(0.7, rate * self._popularity[whole] / self._popularity[subject])
+
+    def visit(self, key: int, frame: FrameType, *, is_start: bool) -> None:
         program, rng, code = self._program, self._rng, frame.f_code
         if not program.is_running or not program.stage.may_hold_up():
             return
         if is_start and program.awaits_signal() and not code.co_flags & _RESUMABLE and rng.random() < 0.3:
             program.stage.signal_self(program.handle_signal, frame)
-        place = code.co_qualname, frame.f_lasti
+        place = key, frame.f_lasti
         if place not in self._left_at:
-            self._left_at[place] = HOLD_UPS_PER_PLACE_MAX * (rng.random() < self._place_rate)
-        if self._left > 0 and self._left_at[place] > 0 and rng.random() < 0.5:
+            self._left_at[place] = HOLD_UPS_PER_PLACE_MAX * self._draw(place, self._place_rate, (key, "wanted"))
+        if self._left > 0 and self._left_at[place] > 0 and rng.random() < 0.6:
             self._left -= 1
             self._left_at[place] -= 1
             self._disturb(f"{module_of(frame)}:{frame.f_lineno} {code.co_qualname}")
@@ -51,7 +65,7 @@ class HoldUps:
             return
         record.trace(f"is held up at {place}")
         record.counts["hold-ups"] += 1
-        goal, seconds = record.position + self._rng.randint(1, 6), self._rng.choice([1, 2, 4]) * stage.tick_s
+        goal, seconds = record.position + self._rng.choice([1, 1, 2, 3, 4, 6]), self._rng.choice([1, 2, 4]) * stage.tick_s
         record.delay_s += seconds
         stage.hold_up(lambda: record.position >= goal, seconds)
         record.trace("goes on")

@@ -41,19 +41,19 @@ class Visitor(Protocol):
     def wants(self, key: int) -> bool:
         """Return whether to visit the places of this function."""
 
-    def visit(self, frame: FrameType, *, is_start: bool) -> None:
+    def visit(self, key: int, frame: FrameType, *, is_start: bool) -> None:
         """Act in the thread that has reached a place."""
 
 
 class _Stepper:
     """Follows the instructions of one call."""
 
-    def __init__(self, tracer: _Tracer) -> None:
-        self._tracer, self.may_switch = tracer, False
+    def __init__(self, tracer: _Tracer, key: int) -> None:
+        self._tracer, self._key, self.may_switch = tracer, key, False
 
     def __call__(self, frame: FrameType, event: str, _: object) -> _Stepper:
         if self.may_switch and event == "opcode" and (visitor := self._tracer.visitor):
-            visitor.visit(frame, is_start=False)
+            visitor.visit(self._key, frame, is_start=False)
         self.may_switch = event == "opcode" and frame.f_code.co_code[frame.f_lasti] in _SWITCHING_OPCODES
         return self
 
@@ -99,9 +99,9 @@ class _Tracer:
             caller.f_trace.may_switch = False
         if not visitor.wants(key):
             return None
-        visitor.visit(frame, is_start=True)
+        visitor.visit(key, frame, is_start=True)
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
-        return _Stepper(self)
+        return _Stepper(self, key)
 
 
 class _Monitor:
@@ -145,7 +145,7 @@ class _Monitor:
             if not (key := _key_of(sys._getframe(1))):
                 return sys.monitoring.DISABLE
             function = self._functions[id(code)] = code, key
-        if (visitor := self._visitor) and visitor.wants(function[1]) and not getattr(self._thread, "is_muted", False):
+        if (visitor := self._visitor) and not getattr(self._thread, "is_muted", False) and visitor.wants(function[1]):
             if id(code) not in self._wanted:
                 self._wanted[id(code)], events = code, sys.monitoring.events
                 sys.monitoring.set_local_events(
@@ -160,7 +160,8 @@ class _Monitor:
 
     def _visit(self, *, is_start: bool) -> None:
         if (visitor := self._visitor) and not getattr(self._thread, "is_muted", False):
-            visitor.visit(sys._getframe(2), is_start=is_start)
+            frame = sys._getframe(2)
+            visitor.visit(self._functions[id(frame.f_code)][1], frame, is_start=is_start)
 
 
 Places = _Monitor if sys.version_info >= (3, 12) else _Tracer

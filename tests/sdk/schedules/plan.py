@@ -12,6 +12,8 @@ LOSSES = ("steal", "steal-now", "break", "break-own", "expire", "outage", "max_d
 """The events that can take a grant from its holder."""
 SHAPES = ((1, 2), (2, 2), (3, 1), (1, 1, 1), (2, 1, 1), (2, 1, 1), (1, 2, 2), (2, 2, 2), (1, 1, 1, 1), (3, 2, 1, 1))
 """The numbers of steps of a program's callers."""
+PACES = (((0,), (0, 0, 1)), ((0, 0, 0, 1, 2), (0, 1, 1, 2, 4)), ((0, 1, 2), (2, 7)))
+"""The choices of pauses and of work: in a rush, mixed, and with holders that outlast their waiters."""
 BLOCK_FORMS = ("block", "decorator", "name_function", "stack", "early_release")
 DETACHED_FORMS = ("hand_over", "release_elsewhere", "end_elsewhere")
 """The forms in which a helper thread or task finishes the call."""
@@ -41,7 +43,7 @@ class Step:
     """The asyncio function through which a task awaits explicit calls."""
     interruption: str | None
     moment: Moment
-    """The time of the interruption, from the start of the call."""
+    """The time of the interruption, from the start of the call or, with the habit ``late``, the end of its body."""
 
     def __str__(self) -> str:
         return " ".join(filter(None, [self.form, self.wrapper, self.interruption, *sorted(self.habits)]))
@@ -51,12 +53,16 @@ class Plan:
     def __init__(self, seed: int, *, has_tasks: bool, is_simulated: bool, without: Collection[str] = ()) -> None:
         rng = self._rng = Random(seed)
         self.seed, self.has_tasks, self._without = seed, has_tasks, without
-        self.kind_name = rng.choice([*KINDS, "exclusive", "exclusive", "exclusive", "reentrant", "claim"])
+        self.kind_name = rng.choice(self._allowed([*KINDS, *["exclusive"] * 3, "reentrant", "claim"]))
         self.kind = KINDS[self.kind_name]
-        self.sharing = rng.choices(["one object", "two objects", "new objects", "own names"], [12, 2, 2, 1])[0]
+        sharings = {"one object": 14 if is_simulated else 7, "two objects": 1, "new objects": 2, "own names": 1}
+        self.sharing = rng.choices(list(sharings), list(sharings.values()))[0]
+        self.lags = is_simulated and rng.random() < 0.3
+        """Whether the client's messages wait for the next tick. Otherwise the test kit delivers them at once."""
+        self._pauses, self._works = rng.choice(PACES)
         self.has_jobs = rng.random() < 0.35
         """Whether each step is a job of a pool thread, or a task of its own."""
-        self.wait = rng.choice([0, 1, 2, None, None])
+        self.wait = rng.choice([0, 1, 2, 3, None, None])
         self.listens = rng.random() < 0.3
         self.collects = rng.random() < 0.15
         self.events = self._draw_events(is_simulated)
@@ -67,7 +73,7 @@ class Plan:
 
     def __str__(self) -> str:
         events = ", ".join(self.events) or "no events"
-        return f"{self.kind_name}, {self.sharing}, wait={self.wait}, jobs={self.has_jobs}, {events}"
+        return f"{self.kind_name}, {self.sharing}, wait={self.wait}, jobs={self.has_jobs}, lags={self.lags}, {events}"
 
     def _allowed(self, words: Iterable[str]) -> list[str]:
         return [word for word in words if word not in self._without]
@@ -110,6 +116,7 @@ class Plan:
             "keeps-error": 0.5,
             "collects": 0.3 * self.collects,
             "verifies": 0.7 if self.has_losses else 0.3,
+            "checks-ownership": 0.5,
             "renews": 0.1,
             "nests": 0.5 * self.kind.has_levels,
             "breaks": 0.6 * ("break-own" in self.events),
@@ -127,14 +134,16 @@ class Plan:
         wrappers = ["gather", "shield", "wait_for", "create_task"] * (
             self.has_tasks and not interruption and form not in BLOCK_FORMS
         )
+        rates["late"] = 0.4 * bool(interruption)
+        habits = frozenset(self._allowed(habit for habit, rate in rates.items() if rng.random() < rate))
         return Step(
             form=form,
-            pause=rng.choice([0, 0, 0, 1, 2]),
-            work=rng.choice([0, 1, 1, 2, 4]),
+            pause=rng.choice(self._pauses),
+            work=rng.choice(self._works),
             turns=rng.choice([0, 0, 0, 1, 2, 5, 9]),
             timeout=rng.randrange(3),
-            habits=frozenset(self._allowed(habit for habit, rate in rates.items() if rng.random() < rate)),
+            habits=habits,
             wrapper=rng.choice([""] * 4 + self._allowed(wrappers)),
             interruption=interruption,
-            moment=self._draw_moment(6),
+            moment=self._draw_moment(1 if "late" in habits else 6),
         )

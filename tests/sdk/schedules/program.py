@@ -112,7 +112,8 @@ class Program(ABC):
             await self.sleep(call.step.timeout, call.step.turns)
 
     async def check_failed_caller(self, call: Call, lock) -> None:
-        if call.has_failed and call.step.form != "name_function" and (lock.held or await result_of(lock.owned())):
+        has_failed_here = call.has_failed and call.step.form != "name_function"
+        if has_failed_here and "checks-ownership" in call.step.habits and (lock.held or await result_of(lock.owned())):
             self.record.fault("a caller whose acquire has failed owns the lock")
 
     # Events.

@@ -1,4 +1,4 @@
-"""The stages with a real node. A seed fixes the program and the functions with hold-ups, but not the timing.
+"""The stages with a real node. A seed fixes the program, but not its timing.
 
 Throughout, the client also holds a bystander's lock, which no program may affect.
 """
@@ -10,6 +10,7 @@ import itertools
 import signal
 import threading
 import time
+from collections import Counter
 from contextlib import ExitStack, suppress
 from math import ceil, inf
 from types import FrameType
@@ -116,14 +117,14 @@ class RealBlocking(_Real):
 class RealThreads(RealBlocking):
     def __init__(self, cleanup: ExitStack, places: Places, servers: Servers, path: str) -> None:
         super().__init__(cleanup, servers, path)
-        self._places = places
+        self._places, self._popularity = places, Counter()
         self._place: FrameType | None = None
         """The frame at whose start the main thread is sending itself a signal."""
         previous = signal.signal(signal.SIGUSR1, lambda _, frame: self._handler(self._place or frame))
         cleanup.callback(signal.signal, signal.SIGUSR1, previous)
 
     def _run_program(self, program: ThreadProgram) -> None:
-        self._places.report_to(HoldUps(program))
+        self._places.report_to(HoldUps(program, self._popularity))
         try:
             program.run()
         finally:

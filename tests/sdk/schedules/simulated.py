@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import traceback
+from collections import Counter
 from contextlib import AbstractContextManager, ExitStack
 from functools import cache
 from types import FrameType
@@ -67,6 +68,7 @@ class SimulatedThreads(_Simulated):
         _start_test_kit()
         self._places, self._baton, self._is_abandoned = places, Baton(seed), False
         cleanup.enter_context(self._baton.installed())
+        self._popularity = Counter()
         self._skips_core, self._depth = False, 0
         cleanup.enter_context(self._muting_core())
         cleanup.push(lambda kind, *_: kind is Deadlocked and self._is_abandoned)
@@ -98,7 +100,7 @@ class SimulatedThreads(_Simulated):
         self._skips_core = record.plan.seed % 5 != 0
         baton, program = self._baton, ThreadProgram(record)
         run_blocking(program.prepare())
-        self._places.report_to(HoldUps(program))
+        self._places.report_to(HoldUps(program, self._popularity))
         try:
             first = spawn("caller 0", program.run)
             baton.run_others()
@@ -106,7 +108,11 @@ class SimulatedThreads(_Simulated):
                 step_s = self._step_s(record)
                 baton.now_s = round(baton.now_s + step_s, 6)
                 self._simulation.advance(step_s)
+                if record.plan.lags:
+                    self._simulation.pause(self.client)
                 baton.run_others()
+                if record.plan.lags:
+                    self._simulation.resume(self.client)
         except Deadlocked:
             self.abandon()
             record.fault("threads wait for each other's mutexes", program.stacks())
@@ -161,5 +167,9 @@ class SimulatedTasks(_Simulated):
         director = asyncio.create_task(TaskProgram(record).run(), name="director")
         await self._simulation.advance()
         while not director.done():
+            if record.plan.lags:
+                await self._simulation.pause(self.client)
             await self._simulation.advance(self._step_s(record))
+            if record.plan.lags:
+                await self._simulation.resume(self.client)
         director.result()

@@ -97,7 +97,8 @@ class TaskProgram(Program):
         for number, step in enumerate(script):
             if self._is_over.is_set():
                 return
-            await self.sleep(step.pause, step.turns)
+            if not (number and script[number - 1].interruption):  # A retry follows at once.
+                await self.sleep(step.pause, step.turns)
             work = self._run_step(caller, step)
             if self.plan.has_jobs:
                 work = asyncio.create_task(work, name=f"job {caller}.{number}")
@@ -114,6 +115,8 @@ class TaskProgram(Program):
         limit = asyncio.timeout(None)
 
         async def interrupt() -> None:
+            if "late" in step.habits:
+                await self.until(lambda: call.has_left, 2 * self.stage.patience_s)
             await self.reach(step.moment)
             call.is_interrupted = True
             self.record.note(f"{step.interruption} of {task.get_name()}")

@@ -86,14 +86,15 @@ class ThreadProgram(Program):
         lock, call = self.lock_of(caller), self.begin(caller, step)
         with call.checked(is_last_part=step.form not in DETACHED_FORMS):
             try:
-                self._expect_signal(call)
+                if "late" not in step.habits:
+                    self._expect_signal(call)
                 getattr(self, step.form)(call, lock)
             finally:
                 self._interruptible.pop(threading.get_ident(), None)
         run_blocking(self.check_failed_caller(call, lock))
 
     def _body(self, call: Call, lock) -> None:
-        interruptible = self._interruptible.pop(threading.get_ident(), None)
+        self._interruptible.pop(threading.get_ident(), None)
         call.enter(lock)
         try:
             with lock if "nests" in call.step.habits else nullcontext():
@@ -101,8 +102,8 @@ class ThreadProgram(Program):
         finally:
             call.leave()
             # An exception at the very start of release() is like one before it, which the SDK cannot see.
-            if interruptible and call.step.form not in ("explicit", "timed"):
-                self._interruptible[threading.get_ident()] = call
+            if "late" in call.step.habits and call.step.form not in ("explicit", "timed"):
+                self._expect_signal(call)
 
     def _detach(self, call: Call, rest: Callable[[], object]) -> None:
         """Finish the call in a new thread."""
