@@ -11,7 +11,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import holdfast
-from holdfast._client.recipes.claims import Claim
+from holdfast._client.recipes.claims import ClaimGrant
+from holdfast._client.task_holder import TaskGrant, TaskHolder
 from holdfast.core import delegated
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.lock import Hold
@@ -33,7 +34,7 @@ from holdfast_shard.machine.table.work import UNLIMITED, WorkBudget
 
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
-_END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, Claim._done, Hold._fail
+_END_CONNECTION, _END_RESUMABLE, _DONE, _FAIL = ConnectionHolding.end, ResumableHolding.end, ClaimGrant.done, Hold._fail
 _FINISH, _SESSION, _BEGIN_ENTRY = Marks.finish, LockTable.session, WorkBudget.begin_entry
 
 
@@ -41,8 +42,9 @@ def _nothing(*_: object) -> None:
     """Stand in for a step that is forgotten."""
 
 
-def _only_sets_lost(self: holdfast.Lock, reason: Reason) -> None:
-    self.lost.set(reason)
+def _only_sets_lost(self: TaskHolder, grant: TaskGrant, reason: Reason) -> None:
+    if grant.lost_signal is not None:
+        grant.lost_signal.set(reason)
 
 
 def _keeps_no_time(self: AgentCore) -> None:
@@ -63,8 +65,8 @@ def _fails_for_certain(self: Hold, error: holdfast.HoldfastError) -> None:
     error.definite = True
 
 
-async def _releases_if_not_awaited(self: Claim, *, wait: bool = True) -> None:
-    await (_DONE(self) if wait else self.release())
+async def _releases_if_not_awaited(self: ClaimGrant, *, wait: bool = True) -> None:
+    await (_DONE(self) if wait else self.release_or_raise())
 
 
 def _finishes_without_release(self: Marks, *args: Any, **kwargs: Any) -> Any:
@@ -100,8 +102,8 @@ _FLOOD = "test_flooding_tenant_stays_within_work_budgets"
 _DONE_AT_ONCE = "test_claimed_work_can_be_marked_done_without_waiting_through_an_agent"
 
 MUTANTS = (
-    _mutant("lost stays unset", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _nothing), _CUT_OFF),
-    _mutant("on_lost is not called", Promise.TOLD, patch(holdfast.Lock, "_notify_loss", _only_sets_lost), _CUT_OFF),
+    _mutant("lost stays unset", Promise.TOLD, patch(TaskHolder, "notify_loss", _nothing), _CUT_OFF),
+    _mutant("on_lost is not called", Promise.TOLD, patch(TaskHolder, "notify_loss", _only_sets_lost), _CUT_OFF),
     _mutant(
         "only the agent reports a loss", Promise.TOLD, patch(AgentCore, "advance", _keeps_no_time),
         "test_holder_is_notified_of_loss_after_agent_is_killed",
@@ -143,7 +145,8 @@ MUTANTS = (
     _mutant("entries have no budget", Promise.IN_TURN, patch(WorkBudget, "begin_entry", _without_budget), _FLOOD),
     _mutant("each folder of a mark is stored", Promise.COUNTED, patch(marks, "Mark", _MarkWithFolders), _FLOOD),
     _mutant(
-        "done(wait=False) only releases", Promise.WORK, patch(Claim, "_done", _releases_if_not_awaited), _DONE_AT_ONCE
+        "done(wait=False) only releases", Promise.WORK, patch(ClaimGrant, "done", _releases_if_not_awaited),
+        _DONE_AT_ONCE,
     ),
     _mutant(
         "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "finish", _finishes_without_release), _DONE_AT_ONCE

@@ -8,13 +8,15 @@ import ssl
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast._transport.opening import TLS_SETUP, connect_socket
+from holdfast._transport.opening import connect_socket
 from holdfast._util.fork import delaying_forks
 from holdfast.errors import Unavailable
 from holdfast_common.protocol.limits import MESSAGE_BYTES_MAX
+from holdfast_common.protocol.security.tls import TrustStore
 from holdfast_common.protocol.stream import Splitter, pack
 from holdfast_common.protocol.text.addresses import join_address
 
+TLS_SETUP: Final = "the setup of TLS"
 RECEIVED_BYTES: Final = 65_536
 """The maximum number of bytes read at once."""
 UNSENT_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
@@ -24,8 +26,8 @@ UNSENT_BYTES_MAX: Final = 4 * MESSAGE_BYTES_MAX
 class BlockingConnection:
     """A connection that one thread at a time may use. All connection errors, including TLS errors, are ``OSError``."""
 
-    def __init__(self, address: str, port: int, host: str, tls: ssl.SSLContext | None, limit_s: float) -> None:
-        """Connect to the router. Each step may take up to ``limit_s``."""
+    def __init__(self, address: str, port: int, host: str, tls: TrustStore | None, limit_s: float) -> None:
+        """Connect to the router, with the current contents of the CA file. Each step may take up to ``limit_s``."""
         self._socket = connect_socket(address, port, limit_s)
         self.peer = join_address(address, port)
         self._splitter = Splitter()
@@ -40,7 +42,7 @@ class BlockingConnection:
                 self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if tls is not None and port:
                 with delaying_forks(TLS_SETUP):
-                    self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+                    self._tls = tls.current().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
                 self._handshake(self._tls)
         except BaseException:
             self._socket.close()
@@ -51,21 +53,19 @@ class BlockingConnection:
             try:
                 with delaying_forks(TLS_SETUP):
                     tls.do_handshake()
-                done = True
+                break
             except ssl.SSLWantReadError:
-                done = False
+                self._socket.sendall(self._outgoing.read())
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
                     # Send the TLS alert that says why the handshake failed.
                     self._socket.sendall(self._outgoing.read())
                 raise
-            self._socket.sendall(self._outgoing.read())
-            if done:
-                return
             data = self._socket.recv(RECEIVED_BYTES)
             if not data:
                 raise ConnectionResetError("the router closed the connection")
             self._incoming.write(data)
+        self._socket.sendall(self._outgoing.read())
 
     def set_nonblocking(self) -> None:
         """Switch the socket to non-blocking mode."""
