@@ -193,6 +193,8 @@ class Call:
         """Check that the object still describes this call's grant."""
         if (tokens := self._tokens_of(lock)) and self.tokens and tokens != self.tokens:
             self.record.fault("the grant has changed", f"from {self.tokens} to {tokens}")
+        if self._plan.listens and lock.lost.is_set():
+            self.note_grant_gone("lost is set in a body")
         if not lock.held:
             self.note_grant_gone("held is false in a body")
 

@@ -45,6 +45,10 @@ class Visitor(Protocol):
         """Act in the thread that has reached a place."""
 
 
+class _ThreadState(threading.local):
+    mutes = 0
+
+
 class _Stepper:
     """Follows the instructions of one call."""
 
@@ -63,6 +67,7 @@ class _Tracer:
 
     def __init__(self) -> None:
         self.visitor: Visitor | None = None
+        self._thread = _ThreadState()
         self._keys: dict[int, int] = {}
         self._codes: list[CodeType] = []
         """References that keep the ids in ``_keys`` unique."""
@@ -80,12 +85,18 @@ class _Tracer:
             threading.settrace(others)
 
     def report_to(self, visitor: Visitor | None) -> None:
-        self.visitor = visitor
+        self.visitor, self._thread.mutes = visitor, 0
         sys.settrace(visitor and self._trace)
 
-    def mute_thread(self, is_muted: bool) -> None:
-        """Stop or resume the reports from the calling thread."""
-        sys.settrace(None if is_muted or not self.visitor else self._trace)
+    def mute_thread(self) -> None:
+        """Stop the reports from the calling thread until the matching :meth:`unmute_thread`."""
+        sys.settrace(None)
+        self._thread.mutes += 1
+
+    def unmute_thread(self) -> None:
+        self._thread.mutes -= 1
+        if self.visitor and not self._thread.mutes:
+            sys.settrace(self._trace)
 
     def _trace(self, frame: FrameType, event: str, _: object) -> _Stepper | None:
         try:
@@ -114,7 +125,7 @@ class _Monitor:
         self._functions: dict[int, tuple[CodeType, int]] = {}
         """The code and the key of each SDK function that has run, by the id of its code."""
         self._wanted: dict[int, CodeType] = {}
-        self._thread = threading.local()
+        self._thread = _ThreadState()
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -132,20 +143,22 @@ class _Monitor:
             monitoring.free_tool_id(self.TOOL)
 
     def report_to(self, visitor: Visitor | None) -> None:
-        self._visitor = visitor
+        self._visitor, self._thread.mutes = visitor, 0
         while self._wanted:
             sys.monitoring.set_local_events(self.TOOL, self._wanted.popitem()[1], 0)
 
-    def mute_thread(self, is_muted: bool) -> None:
-        """Stop or resume the reports from the calling thread."""
-        self._thread.is_muted = is_muted
+    def mute_thread(self) -> None:
+        self._thread.mutes += 1
+
+    def unmute_thread(self) -> None:
+        self._thread.mutes -= 1
 
     def _on_start(self, code: CodeType, offset: int) -> object:
         if not (function := self._functions.get(id(code))):
             if not (key := _key_of(sys._getframe(1))):
                 return sys.monitoring.DISABLE
             function = self._functions[id(code)] = code, key
-        if (visitor := self._visitor) and not getattr(self._thread, "is_muted", False) and visitor.wants(function[1]):
+        if (visitor := self._visitor) and not self._thread.mutes and visitor.wants(function[1]):
             if id(code) not in self._wanted:
                 self._wanted[id(code)], events = code, sys.monitoring.events
                 sys.monitoring.set_local_events(
@@ -159,7 +172,7 @@ class _Monitor:
             self._visit(is_start=False)
 
     def _visit(self, *, is_start: bool) -> None:
-        if (visitor := self._visitor) and not getattr(self._thread, "is_muted", False):
+        if (visitor := self._visitor) and not self._thread.mutes:
             frame = sys._getframe(2)
             visitor.visit(self._functions[id(frame.f_code)][1], frame, is_start=is_start)
 

@@ -63,7 +63,7 @@ class Plan:
         self.has_jobs = rng.random() < 0.35
         """Whether each step is a job of a pool thread, or a task of its own."""
         self.wait = rng.choice([0, 1, 2, 3, None, None])
-        self.listens = rng.random() < 0.3
+        self.listens = rng.random() < 0.5
         self.collects = rng.random() < 0.15
         self.events = self._draw_events(is_simulated)
         self.has_losses = any(event in LOSSES for event in self.events)

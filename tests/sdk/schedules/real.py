@@ -124,6 +124,7 @@ class RealThreads(RealBlocking):
         cleanup.callback(signal.signal, signal.SIGUSR1, previous)
 
     def _run_program(self, program: ThreadProgram) -> None:
+        self._program = program
         self._places.report_to(HoldUps(program, self._popularity))
         try:
             program.run()
@@ -131,10 +132,11 @@ class RealThreads(RealBlocking):
             self._handler = lambda frame: None
             self._places.report_to(None)
 
-    hold_up = RealBlocking.wait
+    def hold_up(self, condition: Condition, seconds: float) -> None:
+        self.wait(condition, 2 * seconds)  # Round trips take time here.
 
     def may_hold_up(self) -> bool:
-        return True
+        return threading.get_ident() != self._program.director_id  # That thread only uses the rival.
 
     def may_signal(self) -> bool:
         return threading.current_thread() is threading.main_thread()

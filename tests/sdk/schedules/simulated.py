@@ -6,10 +6,10 @@ import asyncio
 import sys
 import traceback
 from collections import Counter
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
 from types import FrameType
-from unittest import mock
 
 import holdfast
 import holdfast.sync
@@ -24,6 +24,8 @@ from .stage import Condition, Handler, run_blocking
 from .tasks import TaskProgram
 from .threads import ThreadProgram, spawn
 
+CORE_INTERVAL = 7
+"""One program in this many holds threads up inside the client's core too."""
 STALL_S = 3600
 """A limit in real time that no busy machine reaches. Hangs are found on the simulated clock."""
 
@@ -69,55 +71,57 @@ class SimulatedThreads(_Simulated):
         self._places, self._baton, self._is_abandoned = places, Baton(seed), False
         cleanup.enter_context(self._baton.installed())
         self._popularity = Counter()
-        self._skips_core, self._depth = False, 0
-        cleanup.enter_context(self._muting_core())
         cleanup.push(lambda kind, *_: kind is Deadlocked and self._is_abandoned)
         self._simulation = cleanup.enter_context(SyncSimulation(seed=seed, stall_after=STALL_S))
         self.client, self.rival = holdfast.sync.connect(), holdfast.sync.connect()
 
-    def _muting_core(self) -> AbstractContextManager:
-        """Let programs skip the places under the test kit's mutex, which are most of the cost and admit few races."""
-        enter, leave = World.__enter__, World.__exit__
+    @contextmanager
+    def _skipping_core(self) -> Iterator[None]:
+        """Skip the places under the test kit's mutex, which cause most of the cost and admit few races."""
+        enter, leave, places = World.__enter__, World.__exit__, self._places
 
-        def enter_and_mute(world: World) -> None:
-            if self._skips_core:
-                self._places.mute_thread(True)
+        def mute_and_enter(world: World) -> None:
+            places.mute_thread()
             enter(world)
-            self._depth += 1
 
-        def leave_and_resume(world: World, *error: object) -> None:
-            try:
-                leave(world, *error)
-            finally:
-                self._depth -= 1
-                if not self._depth:
-                    self._places.mute_thread(False)
+        def leave_and_unmute(world: World, *error: object) -> None:
+            leave(world, *error)
+            places.unmute_thread()
 
-        return mock.patch.multiple(World, __enter__=enter_and_mute, __exit__=leave_and_resume)
+        World.__enter__, World.__exit__ = mute_and_enter, leave_and_unmute
+        places.mute_thread()
+        try:
+            yield
+        finally:
+            World.__enter__, World.__exit__ = enter, leave
 
     def run(self, record: Record) -> None:
         self._begin(record)
-        self._skips_core = record.plan.seed % 5 != 0
-        baton, program = self._baton, ThreadProgram(record)
+        program = ThreadProgram(record)
         run_blocking(program.prepare())
         self._places.report_to(HoldUps(program, self._popularity))
         try:
-            first = spawn("caller 0", program.run)
-            baton.run_others()
-            while first.is_alive() and not self._is_abandoned:
-                step_s = self._step_s(record)
-                baton.now_s = round(baton.now_s + step_s, 6)
-                self._simulation.advance(step_s)
-                if record.plan.lags:
-                    self._simulation.pause(self.client)
-                baton.run_others()
-                if record.plan.lags:
-                    self._simulation.resume(self.client)
+            with self._skipping_core() if record.plan.seed % CORE_INTERVAL else nullcontext():
+                self._run_clock(program)
         except Deadlocked:
             self.abandon()
             record.fault("threads wait for each other's mutexes", program.stacks())
         finally:
             self._places.report_to(None)
+
+    def _run_clock(self, program: ThreadProgram) -> None:
+        baton, record = self._baton, program.record
+        first = spawn("caller 0", program.run)
+        baton.run_others()
+        while first.is_alive() and not self._is_abandoned:
+            step_s = self._step_s(record)
+            baton.now_s = round(baton.now_s + step_s, 6)
+            self._simulation.advance(step_s)
+            if record.plan.lags:
+                self._simulation.pause(self.client)
+            baton.run_others()
+            if record.plan.lags:
+                self._simulation.resume(self.client)
 
     def wait(self, condition: Condition, seconds: float) -> None:
         self._baton.wait(condition, seconds)

@@ -65,7 +65,7 @@ class TaskProgram(Program):
 
     def stacks(self) -> str:
         lines = []
-        for task in self._tasks:
+        for task in sorted(asyncio.all_tasks(), key=asyncio.Task.get_name):
             work = task.get_coro()
             while frame := getattr(work, "cr_frame", None):
                 lines.append(f"\n  {task.get_name()}: {frame.f_code.co_qualname}:{frame.f_lineno}")

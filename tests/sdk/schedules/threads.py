@@ -32,6 +32,7 @@ class ThreadProgram(Program):
     def __init__(self, record: Record) -> None:
         super().__init__(record)
         self.is_over = threading.Event()
+        self.director_id = 0
         self._threads: list[threading.Thread] = []
         self._interruptible: dict[int, Call] = {}
         """The call of each thread that has yet to get its signal."""
@@ -61,6 +62,7 @@ class ThreadProgram(Program):
             thread.join()
 
     def _direct(self) -> None:
+        self.director_id = threading.get_ident()
         try:
             run_blocking(self.direct())
         finally:
