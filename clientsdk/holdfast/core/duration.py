@@ -9,7 +9,6 @@ hands it over instead.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final, Protocol
 
 from holdfast_common.protocol.frames import Options, Reason
@@ -23,7 +22,6 @@ class Timers(Protocol):
 
 
 class LimitedHold(Protocol):
-    token: int
     options: Options | None
 
     @property
@@ -31,7 +29,7 @@ class LimitedHold(Protocol):
 
     def lose(self, reason: Reason, text: str = "") -> None: ...
 
-    def release_overdue(self, token: int) -> None:
+    def release_overdue(self) -> None:
         """Release this grant in the service, unless its holder has done so. The hold stays in the LOST state."""
 
 
@@ -58,5 +56,5 @@ class DurationLimit:
         """Report the loss of a held lock that has reached the limit, and schedule its release."""
         # The service applies the lock delay only to an expired lease, not to a release.
         delay_ms = CLEANUP_MS + (hold.options.lock_delay_ms if hold.options is not None else 0)
-        hold.core.after(delay_ms, partial(hold.release_overdue, hold.token))
+        hold.core.after(delay_ms, hold.release_overdue)
         hold.lose(Reason.EXPIRED, self.text)
