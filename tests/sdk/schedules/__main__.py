@@ -23,7 +23,7 @@ GROUPS = {
     "real": ["threads-direct", "threads-agent", "tasks-direct", "tasks-agent"],
     "greenlets": ["greenlets-direct", "greenlets-agent"],
 }
-STUCK_S = 300
+STUCK_S = 180
 """The real time after which one program ends the search with the stacks of all threads."""
 
 

@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cache, partial
 from math import inf
 from random import Random
 
@@ -46,17 +45,17 @@ class _Seat:
 class _Mutex:
     """A ``threading.Lock`` that passes the baton on instead of blocking. For other threads it is an ordinary one."""
 
-    def __init__(self, baton: Baton) -> None:
-        self._baton, self._lock = baton, _thread.allocate_lock()
+    def __init__(self) -> None:
+        self._lock = _thread.allocate_lock()
         self.release, self.locked = self._lock.release, self._lock.locked
         self._at_fork_reinit = self._lock._at_fork_reinit
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if self._lock.acquire(False):
             return True
-        if not (blocking and timeout and self._baton.has_caller):
+        if not (blocking and timeout and (baton := Baton.current) and baton.has_caller):
             return self._lock.acquire(blocking, timeout)
-        self._baton.wait(lambda: not self.locked(), inf if timeout < 0 else timeout)
+        baton.wait(lambda: not self.locked(), inf if timeout < 0 else timeout)
         return self._lock.acquire(False)
 
     __enter__ = acquire
@@ -65,20 +64,17 @@ class _Mutex:
         self.release()
 
 
-@cache
-def _global_mutexes() -> list[tuple[object, str, bool]]:
-    """Find the mutexes that the SDK has created on import, each with its owner, name and whether it is reentrant."""
-    modules = [module for name, module in list(sys.modules.items()) if is_sdk_module(name)]
-    classes = {each for module in modules for each in vars(module).values() if isinstance(each, type)}
-    return [
-        (owner, name, isinstance(value, _thread.RLock))
-        for owner in (*modules, *classes)
-        for name, value in vars(owner).items()
-        if isinstance(value, _thread.LockType | _thread.RLock)
-    ]
+def _global_mutexes() -> list[tuple[dict, object]]:
+    """Find the real mutexes in the SDK's global variables and tables, and return the table and the key of each."""
+    tables = [vars(module) for name, module in list(sys.modules.items()) if is_sdk_module(name)]
+    tables += [each for table in tables for name, each in table.items() if type(each) is dict and name != "__builtins__"]
+    kinds = _thread.LockType, _thread.RLock
+    return [(table, key) for table in tables for key, value in table.items() if type(value) in kinds]
 
 
 class Baton:
+    current: Baton | None = None
+
     def __init__(self, seed: int) -> None:
         self.now_s = 0.0
         self._rng = Random(f"baton {seed}")
@@ -105,7 +101,8 @@ class Baton:
                 undo.callback(setattr, owner, name, getattr(owner, name))
                 setattr(owner, name, value)
 
-            replace(threading, "Lock", partial(_Mutex, self))
+            replace(Baton, "current", self)
+            replace(threading, "Lock", _Mutex)
             replace(threading, "_allocate_lock", threading.Lock)
             replace(threading, "RLock", threading._PyRLock)
             replace(threading.Thread, "start", lambda thread: self._start(thread))  # noqa: PLW0108 - must bind
@@ -113,8 +110,9 @@ class Baton:
             replace(_thread, "start_new_thread", lambda work, args: threading.Thread(target=work, args=args).start())
             replace(queue, "SimpleQueue", queue.Queue)
             replace(time, "sleep", self._sleep)
-            for owner, name, is_reentrant in _global_mutexes():
-                replace(owner, name, threading.RLock() if is_reentrant else threading.Lock())
+            for table, key in _global_mutexes():
+                undo.callback(table.__setitem__, key, table[key])
+                table[key] = _Mutex() if type(table[key]) is _thread.LockType else threading.RLock()
             undo.callback(self._end_threads)
             yield
 
