@@ -186,11 +186,12 @@ class TaskProgram(Program):
             await self._body(call, await stack.enter_async_context(lock))
 
     async def explicit(self, call: Call, lock) -> None:
-        await _wrapped(call, lock.acquire())
+        grant = await _wrapped(call, lock.acquire())
         try:
             await self._body(call, lock)
         finally:
-            await _wrapped(call, lock.release())
+            # A helper task does not inherit the grant of a recipe.
+            await _wrapped(call, (grant if self.plan.kind.is_recipe and call.step.wrapper else lock).release())
 
     async def timed(self, call: Call, lock) -> None:
         call.has_failed = not await _wrapped(call, lock.acquire(timeout=call.wait_s))
