@@ -1,6 +1,7 @@
 """Search for failures with new random inputs: ``python -m tests.search``.
 
-Each round runs the model's traces and the Hypothesis tests with a new seed, and then the simulator for as long.
+Each round runs the model's traces and the Hypothesis tests with a new seed. Then it runs the simulator and the SDK's
+schedules, each for as long.
 """
 
 from __future__ import annotations
@@ -50,14 +51,27 @@ def search_simulator(first: int, seconds: float) -> list[str]:
     return []
 
 
+def search_schedules(first: int, seconds: float) -> list[str]:
+    """Run the SDK's schedules from the seed ``first`` on, and return the command that replays their first failure."""
+    for mode, share in (("simulated", 0.6), ("real", 0.3), ("greenlets", 0.1)):
+        options = [f"--mode={mode}", f"--first={first}", f"--minutes={max(share * seconds, 1) / 60}"]
+        command = [sys.executable, "-m", "tests.sdk.schedules", *options]
+        done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+        print(done.stdout, end="", flush=True)
+        if done.returncode:
+            return [f".venv/bin/{each}" for each in re.findall("To replay: (.*)", done.stdout)] or [shlex.join(command)]
+    return []
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.search", description=__doc__)
     parser.add_argument("--minutes", type=float, default=10, help="how long to search (default: %(default)s)")
     until = time.monotonic() + 60 * parser.parse_args().minutes
     while (began := time.monotonic()) < until:
         seed = SEEDS_PER_ROUND * (10**4 + secrets.randbelow(10**5))
-        replays = search_tests(seed, max((until - began) / 2, 30))
-        replays = replays or search_simulator(seed, min(time.monotonic() - began, until - time.monotonic()))
+        replays = search_tests(seed, max((until - began) / 3, 30))
+        seconds = min(time.monotonic() - began, (until - time.monotonic()) / 2)
+        replays = replays or search_simulator(seed, seconds) or search_schedules(seed, seconds)
         if replays:
             print("To replay the failure:", *replays, sep="\n  ")
             return 1

@@ -25,7 +25,7 @@ def _keeps_relying(self: Hold, within_ms: float) -> None:
     LazyRelease(self, within_ms)
 
 
-_PROGRAMS = Selection(("tests/sdk/ownership/test_random_programs.py",))
+_PROGRAMS = Selection(("tests/sdk/schedules/test_simulated.py",))
 
 
 def _nothing(*_: Any) -> None:

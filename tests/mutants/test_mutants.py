@@ -28,7 +28,7 @@ CHECKERS = (
     "tests/shard/raft/test_membership_schedules.py",
     "tests/agent/test_schedules.py",
     "tests/sdk/core/test_schedules.py",
-    "tests/sdk/ownership/test_random_programs.py",
+    "tests/sdk/schedules/",
 )
 """The paths of the simulator's tests, the model comparison, the holders suite and the randomized schedules."""
 

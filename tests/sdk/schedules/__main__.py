@@ -45,6 +45,7 @@ def parse_options() -> argparse.Namespace:
         metavar="WORD",
         help="leave out kinds, forms, events or habits, as traces name them",
     )
+    add("--traces", action="store_true", help="print the trace of every program")
     add("--counts", action="store_true", help="print the numbers of each kind of lock, call, event and error")
     add("--servers-python", default=sys.executable, metavar="PATH", help="the Python that runs the real servers")
     return parser.parse_args()
@@ -66,6 +67,8 @@ def run_mode(mode: str, run_seed, options: argparse.Namespace, seconds: float | 
             if len(failures[record.faults[0]]) == 1:
                 without = f" --without {shlex.join(options.without)}" if options.without else ""
                 print(record, f"To replay: {COMMAND} --mode {mode} --replay {seed}{without}\n", sep="\n", flush=True)
+        elif options.traces:
+            print(record, end="\n\n")
         if (failures and not options.keep_going) or (seconds and time.monotonic() > started_s + seconds):
             break
     if is_replay and not failures:

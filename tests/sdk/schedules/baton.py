@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import _thread
 import queue
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from math import inf
 from random import Random
 
-from .places import is_sdk_module
+from .places import global_tables
 
 EARLY_WAKEUPS_MAX = 1000
 """The number of timeouts that may end early while the clock's own thread is blocked."""
@@ -66,10 +65,8 @@ class _Mutex:
 
 def _global_mutexes() -> list[tuple[dict, object]]:
     """Find the real mutexes in the SDK's global variables and tables, and return the table and the key of each."""
-    tables = [vars(module) for name, module in list(sys.modules.items()) if is_sdk_module(name)]
-    tables += [each for table in tables for name, each in table.items() if type(each) is dict and name != "__builtins__"]
     kinds = _thread.LockType, _thread.RLock
-    return [(table, key) for table in tables for key, value in table.items() if type(value) in kinds]
+    return [(table, key) for table in global_tables() for key, value in table.items() if type(value) in kinds]
 
 
 class Baton:

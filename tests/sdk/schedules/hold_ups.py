@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import threading
 from collections import Counter
 from functools import cache
 from random import Random
@@ -28,13 +29,18 @@ class HoldUps:
         self._program, self._record, self._popularity = program, program.record, popularity
         self._rng = Random(f"places {program.plan.seed}")
         self._place_rate = self._rng.choice([0.1, 0.2, 0.4])
-        self._left = HOLD_UPS_MAX
+        self._is_for_background = (
+            program.plan.has_losses and not program.stage.is_simulated and self._rng.random() < 0.5
+        )
+        """Whether only the SDK's own threads are held up, and for longer, so that a holder can outrun its loss."""
+        self._scale = 3 if self._is_for_background else 1
+        self._left = HOLD_UPS_MAX // self._scale
         self._left_at: dict[tuple[int, int], int] = {}
         popularity["programs"] += 1
         self.wants = cache(self._draw_function)
 
     def _draw_function(self, key: int) -> bool:
-        is_wanted = self._draw(key, FUNCTION_RATE, "programs")
+        is_wanted = self._draw(key, FUNCTION_RATE * self._scale, "programs")
         self._popularity[key, "wanted"] += is_wanted
         return is_wanted
 
@@ -49,6 +55,10 @@ class HoldUps:
             return
         if is_start and program.awaits_signal() and not code.co_flags & _RESUMABLE and rng.random() < 0.3:
             program.stage.signal_self(program.handle_signal, frame)
+        if self._is_for_background and not (
+            self._record.threats and threading.current_thread().name.startswith("holdfast")
+        ):
+            return
         place = key, frame.f_lasti
         if place not in self._left_at:
             self._left_at[place] = HOLD_UPS_PER_PLACE_MAX * self._draw(place, self._place_rate, (key, "wanted"))
@@ -65,7 +75,10 @@ class HoldUps:
             return
         record.trace(f"is held up at {place}")
         record.counts["hold-ups"] += 1
-        goal, seconds = record.position + self._rng.choice([1, 1, 2, 3, 4, 6]), self._rng.choice([1, 2, 4]) * stage.tick_s
+        goal, seconds = (
+            record.position + self._scale * self._rng.choice([1, 1, 2, 3, 4, 6]),
+            self._scale * self._rng.choice([1, 2, 4]) * stage.tick_s,
+        )
         record.delay_s += seconds
-        stage.hold_up(lambda: record.position >= goal, seconds)
+        stage.hold_up(lambda: record.position >= goal or not self._program.unfinished, seconds)
         record.trace("goes on")

@@ -19,7 +19,7 @@ from holdfast.testing.world import World
 from .baton import Baton, Deadlocked
 from .checks import Record
 from .hold_ups import HoldUps
-from .places import Places, module_of
+from .places import Places, global_tables, module_of
 from .stage import Condition, Handler, run_blocking
 from .tasks import TaskProgram
 from .threads import ThreadProgram, spawn
@@ -76,6 +76,9 @@ class SimulatedThreads(_Simulated):
     def __init__(self, cleanup: ExitStack, places: Places, seed: int) -> None:
         super().__init__(cleanup)
         _start_test_kit()
+        for table in global_tables():
+            if not table:  # It may be a cache, whose entries would add places to the next batch.
+                cleanup.callback(table.clear)
         self._places, self._baton, self._is_abandoned = places, Baton(seed), False
         cleanup.enter_context(self._baton.installed())
         self._popularity = Counter()
