@@ -34,13 +34,13 @@ class HoldUps:
         )
         """Whether only the SDK's own threads are held up, and for longer, so that a holder can outrun its loss."""
         self._scale = 3 if self._is_for_background else 1
-        self._left = HOLD_UPS_MAX // self._scale
+        self._left = HOLD_UPS_MAX
         self._left_at: dict[tuple[int, int], int] = {}
         popularity["programs"] += 1
         self.wants = cache(self._draw_function)
 
     def _draw_function(self, key: int) -> bool:
-        is_wanted = self._draw(key, FUNCTION_RATE * self._scale, "programs")
+        is_wanted = self._draw(key, FUNCTION_RATE * self._scale**2, "programs")
         self._popularity[key, "wanted"] += is_wanted
         return is_wanted
 

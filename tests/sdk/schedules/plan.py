@@ -82,6 +82,8 @@ class Plan:
         weights = {"compete": 8, "steal": 2, "steal-now": 3, "break": 3, "break-own": 6, "reconnect": 1}
         if is_simulated:
             weights |= {"expire": 3, "outage": 1, "reconnect": 4}
+        else:
+            weights["break-own"] *= 2  # Only here do the SDK's own threads receive the losses.
         if self.kind_name != "election":
             weights["max_duration"] = 1
         if not (self.kind.is_recipe or self.kind.has_session):
@@ -120,7 +122,8 @@ class Plan:
             "renews": 0.1,
             "nests": 0.5 * self.kind.has_levels,
             "breaks": 0.6 * ("break-own" in self.events),
-            "awaits-loss": 0.3 * self.has_losses,
+            "awaits-loss": 0.2 * self.has_losses,
+            "polls": 0.7 * self.has_losses,
         }
         if self.has_tasks:
             interruptions = [] if form in DETACHED_FORMS else ["cancel", "cancel", "time-limit"]

@@ -12,6 +12,7 @@ from .kinds import sibling_of
 from .plan import Moment, Step
 from .stage import Condition, result_of
 
+POLLS_MAX = 50
 LONG_TTL_S = 300
 SHORT_TTL_S = 0.1
 OUTAGE_TTL_S = 0.2
@@ -96,6 +97,12 @@ class Program(ABC):
         if "awaits-loss" in habits and is_doomed and not self.record.was_disconnected:
             self.record.note("waits for the loss")
             await self.wait_for_loss(lock)
+        elif "polls" in habits and is_doomed:
+            self.record.note("polls for the loss")
+            for _ in range(POLLS_MAX):
+                if not lock.held:
+                    break
+                await self.sleep(1)
         await self.sleep(call.step.work, call.step.turns)
         for name, token in call.tokens.items() if "verifies" in habits else ():
             if not await result_of(rival.check(name, token)):

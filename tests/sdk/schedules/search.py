@@ -51,8 +51,9 @@ class Search:
 
     def _run_next(self, seed: int) -> Record:
         if self._stage is None:
+            while gc.collect():
+                pass  # Nothing of another batch may affect this one, and a finalizer can leave new garbage.
             self._stage = self._create_stage(seed)
-            gc.collect()  # No garbage of another batch may be finalized during this one.
         plan = Plan(seed, has_tasks=self._callers == "tasks", is_simulated=not self._path, without=self._without)
         record, self._next_seed = Record(plan, self._stage), seed + 1
         with record.watching_background():

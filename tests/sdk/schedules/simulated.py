@@ -8,6 +8,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from datetime import timedelta
 from functools import cache
 from types import FrameType
 
@@ -39,7 +40,7 @@ class _Simulated:
 
     def _drop_clients(self) -> None:
         """Let the clients be collected, or the test kit would move them into the next simulation."""
-        self.client = self.rival = self._simulation = self._loop = None
+        self.client = self.rival = self._simulation = self._loop = self._baton = None
 
     def _begin(self, record: Record) -> None:
         self._start, self.prefix = self._simulation.now, f"{record.plan.seed}/lock"
@@ -169,7 +170,7 @@ class SimulatedTasks(_Simulated):
         self._loop = cleanup.enter_context(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)).get_loop()
         self._simulation = simulation = cleanup.enter_context(Simulation(seed=seed, stall_after=STALL_S))
         start = simulation.now
-        self._loop.time = lambda: (simulation.now - start).total_seconds()
+        self._loop.time = lambda: (simulation.now - start) / timedelta(seconds=1)
         self._loop.run_until_complete(self._connect())
 
     async def _connect(self) -> None:

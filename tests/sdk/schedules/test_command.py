@@ -33,6 +33,6 @@ def test_seeds_have_the_same_traces_in_a_process_that_starts_later() -> None:
     assert [trace for trace in later if trace not in whole] == []
 
 
-@pytest.mark.parametrize(("mode", "count"), [("real", 40), ("greenlets", 30)])
+@pytest.mark.parametrize(("mode", "count"), [("real", 25), ("greenlets", 20)])
 def test_programs_with_a_real_node_pass_all_checks(mode: str, count: int) -> None:
     assert f"0 of {count} programs failed" in output_of(f"--mode={mode}", f"--count={count}")

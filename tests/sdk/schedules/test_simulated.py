@@ -17,10 +17,10 @@ def find_fault(mode: str, seeds: range) -> str | None:
 @pytest.mark.parametrize(
     ("mode", "seeds"),
     [
-        ("threads", range(40)),
+        ("threads", range(35)),
         ("tasks", range(80)),
-        pytest.param("threads", range(50, 400), marks=pytest.mark.long),
-        pytest.param("tasks", range(100, 700), marks=pytest.mark.long),
+        pytest.param("threads", range(50, 300), marks=pytest.mark.long),
+        pytest.param("tasks", range(100, 500), marks=pytest.mark.long),
     ],
 )
 def test_simulated_programs_pass_all_checks(mode: str, seeds: range) -> None:

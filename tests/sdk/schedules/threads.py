@@ -8,7 +8,7 @@ import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, nullcontext
 from types import FrameType
 
 import holdfast
@@ -152,9 +152,8 @@ class ThreadProgram(Program):
             call.is_interrupted = True
             raise Interrupt
         name = f"{call.name}-handler"
-        with suppress(*[holdfast.LockLost] * self.plan.has_losses):
-            with self.stage.client.lock(name, ttl=LONG_TTL_S, shared=True):
-                pass
+        with self.stage.client.lock(name, ttl=LONG_TTL_S, shared=True):
+            pass
 
     # The forms of a call.
 
