@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib import import_module
+from operator import attrgetter
 from typing import Any, cast
 
 from holdfast.errors import HoldfastError, LockTimeout, NotHeld, Unavailable
@@ -14,7 +15,7 @@ from holdfast_common.protocol.process_info import ProcessInfo
 from .base_lock import BaseLock
 from .client import Client
 from .connecting import Connecting, connect
-from .grant import GRANTED, GrantRecord
+from .grant import ABANDONED, ACQUIRING, GRANTED
 from .info import LockInfo, SessionInfo
 from .lock import Lock, Semaphore
 from .recipes.claims import Claim
@@ -59,24 +60,26 @@ class _Forwarder:
         setattr(instance, self._name, value)
 
 
-class _OnGrant(_Forwarder):
-    """A member that has moved from the lock object to its grant record."""
+def _method_of_grant(name: str) -> Callable[..., Any]:
+    def method(lock: BaseLock[Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """:meta private:"""
+        return getattr(lock._grant, name)(*arguments, **keywords)
 
-    def __get__(self, instance: Any, owner: type) -> object:
-        return super().__get__(None if instance is None else instance._grant, GrantRecord)
+    return method
 
-    def __set__(self, instance: Any, value: object) -> None:
-        super().__set__(instance._grant, value)
+
+def _set_in_block(lock: BaseLock[Any], value: bool) -> None:
+    lock._grant.in_block = value
 
 
 async def _run_acquire(lock: BaseLock[Any], wait_ms: int | None = None) -> None:
-    """Acquire through the lock object itself, for no task or thread.
-
-    :meta private:
-    """
+    """:meta private:"""
     grant = lock._ownership.next_grant(None)
-    await grant.run_acquire(wait_ms)
-    grant.phase = GRANTED
+    try:
+        grant.phase = ACQUIRING
+        await grant.run_acquire(wait_ms)
+    finally:
+        grant.phase = GRANTED if grant.is_granted else ABANDONED
 
 
 def keep_pickled_paths(values: Iterable[object]) -> None:
@@ -91,13 +94,20 @@ def keep_pickled_paths(values: Iterable[object]) -> None:
                 cast(Any, value).__firstlineno__ = line
 
 
-# Locks, semaphores and recipes inherit these.
+# Locks, semaphores and recipes inherit these. The first ones have moved to the grant record.
 for _name in (
-    "cancel_or_release", "exit_block", "hold_lost", "hold_released", "idle", "in_block", "limit_silence",
-    "release_if_lost", "release_or_raise", "transport", "wait_ms",
+    "cancel_or_release", "exit_block", "hold_lost", "hold_released", "limit_silence", "release_if_lost",
+    "release_or_raise",
 ):  # fmt: skip
-    setattr(BaseLock, _name, _OnGrant(_name))
-cast(Any, BaseLock).run_acquire = _run_acquire
+    setattr(BaseLock, _name, _method_of_grant(_name))
+for _name, _member in {
+    "idle": property(attrgetter("_grant.idle"), doc=":meta private:"),
+    "in_block": property(attrgetter("_grant.in_block"), _set_in_block, doc=":meta private:"),
+    "run_acquire": _run_acquire,
+    "transport": property(attrgetter("_grant.transport"), doc=":meta private:"),
+    "wait_ms": property(attrgetter("_hold.wait_ms"), doc=":meta private:"),
+}.items():
+    setattr(BaseLock, _name, _member)
 for _old, _new in {
     "abandon": "cancel_or_release",
     "end_steal": "clear_steal_options",

@@ -50,9 +50,12 @@ def after_fork_in_child(callback: Callable[[], object]) -> None:
     _child_hooks.append(callback)
 
 
-def process_mutex() -> threading.RLock:
-    """Return a mutex for short changes to what a child may inherit. No thread of a parent can hold it."""
-    return _mutexes.setdefault(current_fork_marker(), threading.RLock())
+def process_mutex(mutexes: dict[int, threading.RLock] = _mutexes) -> threading.RLock:
+    """Return this process's own mutex from ``mutexes``, which no thread of a parent can hold.
+
+    The default is the mutex under which a child replaces what it has inherited.
+    """
+    return mutexes.get(marker := current_fork_marker()) or mutexes.setdefault(marker, threading.RLock())
 
 
 def notice_fork() -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+from unittest import mock
 
 import pytest
 
 import holdfast
 import holdfast.sync
-from tests.sdk.ownership.callers import KINDS
+from holdfast import LockLost, NotHeld
+from holdfast.testing import Simulation
+from tests.sdk.ownership.callers import KINDS, in_thread
 
 RECIPE_CLASSES = ("Once", "Claim", "LockSet", "Leadership")
 SEVERAL_GRANTS = {
@@ -77,3 +81,116 @@ def test_reconnection_shows_each_reentrant_hold_of_a_session_its_true_state(hold
         holdfast_sync_sim.heal(client)
         holdfast_sync_sim.advance(1)
         assert [lock.held for lock in locks] == [not is_broken] * 2
+
+
+def test_release_after_already_held_in_a_session_spares_the_holder(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    with client.session() as session:
+        lock = client.lock("a", session=session)
+        in_thread(lock.acquire)
+        with pytest.raises(holdfast.AlreadyHeld):
+            lock.acquire()
+        with pytest.raises(NotHeld):
+            lock.release()
+
+
+def test_locked_of_a_claim_asks_for_the_claimed_name(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    claim = client.claim_any(["a", "b"])
+    with claim:
+        assert claim.locked()
+
+
+def test_acquire_on_a_closed_client_keeps_the_loss(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    lock = client.lock("a").acquire()
+    client.close()
+    with pytest.raises(holdfast.ClientClosed):
+        lock.acquire()
+    with pytest.raises(LockLost):
+        lock.release()
+
+
+def test_handed_over_lock_that_another_client_released_can_be_reused(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    lock = client.lock("a").acquire().hand_over()
+    holdfast.sync.connect().release(lock.id)
+    holdfast_sync_sim.advance()
+    lock.acquire()
+    holdfast_sync_sim.spawn(lock.release).result()
+    assert not lock.locked()
+
+
+def test_subclass_may_call_the_inherited_finalizer(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    calls = []
+
+    class Mine(holdfast.sync.Lock):
+        def __del__(self):
+            super().__del__()
+            calls.append(1)
+
+    client.lock("a").__class__ = Mine
+    assert calls
+
+
+def test_released_methods_can_be_mocked():
+    lock = mock.create_autospec(holdfast.sync.Lock, instance=True)
+    lock.release_if_lost()
+    lock.release_if_lost.assert_called_once_with()
+
+
+def test_shallow_copy_of_a_used_semaphore_has_its_own_grant(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    permit = client.semaphore("a", 2)
+    with permit:
+        pass
+    with copy.copy(permit) as other, permit:
+        assert other.token != permit.token
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+async def test_child_task_follows_its_parent_to_the_next_grant(in_block):
+    with Simulation() as sim:
+        client = await holdfast.connect()
+        permits, go, end = client.semaphore("a", 2), asyncio.Event(), asyncio.Event()
+
+        async def stranger():
+            async with permits:
+                await end.wait()
+                return permits.held
+
+        async def child():
+            await go.wait()
+            token = permits.token
+            await permits.release()
+            return token
+
+        other = asyncio.create_task(stranger())
+        await sim.advance()
+        await (permits.__aenter__() if in_block else permits.acquire())
+        helper = asyncio.create_task(child())
+        await (permits.release() if in_block else client.force_release("a", token=permits.token, now=True))
+        await permits.acquire()
+        token = permits.token
+        go.set()
+        seen = await helper
+        end.set()
+        assert (seen == token, await other) == (True, True)
+
+
+async def test_task_sees_the_loss_of_a_shielded_acquire_after_another_task_has_the_lock(holdfast_sim):
+    async def take():
+        return (await lock.acquire()).token
+
+    client = await holdfast.connect()
+    lock = client.lock("a")
+    await asyncio.shield(lock.acquire())
+    await client.force_release("a", now=True)
+    other = asyncio.create_task(take())
+    await holdfast_sim.advance()
+    assert (lock.held, lock.loss) == (False, holdfast.Reason.FORCED)
+    with pytest.raises(LockLost):
+        await lock.release()
+    assert lock.token == await other
+    await lock.release()

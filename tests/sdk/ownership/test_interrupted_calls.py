@@ -1,0 +1,97 @@
+"""A signal handler, a fork or another thread acts at each place of a call in turn."""
+
+import contextlib
+import itertools
+import threading
+
+import pytest
+
+import holdfast.sync
+from tests.sdk.ownership.callers import Interleaving, in_thread
+from tests.sdk.programs import output_at
+
+LOCK_MODULES = ("holdfast._client.ownership", "holdfast._sync.lock", "holdfast._util.index")
+
+
+def interleavings(action, modules=LOCK_MODULES, event="call"):
+    """Yield an interleaving for each place, until one has not acted."""
+    for place in itertools.count():
+        yield (interleaving := Interleaving(action, place, modules=modules, event=event))
+        if not interleaving.has_acted:
+            assert place
+            return
+
+
+def call_under(interleaving, work):
+    with interleaving:
+        work()
+
+
+def test_interrupted_late_release_spares_the_next_holder(holdfast_sync_sim):
+    def interrupt():
+        raise TimeoutError
+
+    client = holdfast.sync.connect()
+    for interleaving in interleavings(interrupt):
+        lock = in_thread(client.lock("a").acquire)
+        holdfast_sync_sim.expire("a")
+        with lock:
+            with contextlib.suppress(holdfast.LockLost, TimeoutError):
+                in_thread(call_under, interleaving, lock.release)
+            assert lock.owned()
+
+
+def test_release_just_before_acquire_returns_is_not_taken_for_a_loss(holdfast_sync_sim):
+    def release_if_held():
+        if lock.held:
+            in_thread(lock.release)
+
+    lock = holdfast.sync.connect().lock("a")
+    for interleaving in interleavings(release_if_held, "holdfast._sync.lock", "line"):
+        in_thread(call_under, interleaving, lock.acquire)
+        release_if_held()
+        in_thread(lock.acquire)
+        lock.release()
+        assert not lock.locked()
+
+
+def test_signal_handler_in_a_reentrant_lock_does_not_block_other_locks(holdfast_sync_sim):
+    def wait_for_another_thread():
+        thread = threading.Thread(target=lambda: other.acquire().release())
+        thread.start()
+        thread.join(30)
+        assert not thread.is_alive()
+
+    lock, other = (holdfast.sync.connect().lock(name, reentrant=True) for name in "ab")
+    for interleaving in interleavings(wait_for_another_thread):
+        with interleaving:
+            assert not lock.held
+
+
+@pytest.mark.long
+async def test_child_can_use_a_lock_whose_lost_event_another_thread_was_passing_on(service):
+    program = """
+import os, signal, sys, threading, warnings
+import holdfast.sync
+
+def fork():
+    if not (pid := os.fork()):
+        signal.alarm(30)
+        os._exit(lock.held)
+    codes.add(os.waitpid(pid, 0)[1])
+
+def trace(frame, event, _):
+    if frame.f_globals["__name__"].endswith("ownership.waits"):
+        (thread := threading.Thread(target=fork)).start()
+        thread.join()
+        return trace
+
+warnings.simplefilter("ignore", DeprecationWarning)
+lock, codes = holdfast.sync.connect().lock("a"), set()
+lost = lock.lost
+sys.settrace(trace)
+for _ in range(2):
+    lock.acquire().release()
+print(codes)
+"""
+    assert await output_at(service.url, program) == "{0}"
