@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Never, Self, Unpack, overload
 
 from holdfast._client.decorators import LockDecorator
-from holdfast._client.factories import new_lock, new_semaphore
+from holdfast._client.factories import lock_options, new_lock, semaphore_options
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.signals import Signal
 from holdfast._transport.confinement import held_elsewhere_error
@@ -168,22 +168,8 @@ class Session(LocalObject):
             )  # fmt: skip
             return LockDecorator(name, create)
         self._follow_restart()
-        lock = new_lock(
-            Lock,
-            self._transport,
-            name,
-            0,
-            wait,
-            shared,
-            metadata,
-            lock_delay,
-            self._core,
-            reentrant,
-            True,
-            tree,
-            release,
-        )
-        return lock if max_duration is None else lock._with_max_duration(max_duration)
+        options = lock_options(name, shared, metadata, lock_delay, reentrant, tree, in_session=True)
+        return new_lock(Lock, self._transport, name, 0, wait, options, self._core, True, release, max_duration)
 
     @overload
     def semaphore(
@@ -228,21 +214,8 @@ class Session(LocalObject):
             )  # fmt: skip
             return LockDecorator(name, create)
         self._follow_restart()
-        lock = new_semaphore(
-            Semaphore,
-            self._transport,
-            name,
-            capacity=capacity,
-            permits=permits,
-            ttl=0,
-            wait=wait,
-            metadata=metadata,
-            lock_delay=lock_delay,
-            session=self._core,
-            renew=True,
-            release=release,
-        )
-        return lock if max_duration is None else lock._with_max_duration(max_duration)
+        options = semaphore_options(capacity, permits, metadata, lock_delay)
+        return new_lock(Semaphore, self._transport, name, 0, wait, options, self._core, True, release, max_duration)
 
     async def end(self) -> None:
         """Release all locks of the session. The session cannot be used afterwards.

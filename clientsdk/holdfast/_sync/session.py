@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Never, Self, Unpack, overload
 
 import holdfast
 from holdfast._client.decorators import LockDecorator
-from holdfast._client.factories import new_lock, new_semaphore
+from holdfast._client.factories import lock_options, new_lock, semaphore_options
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._transport.confinement import held_elsewhere_error
@@ -145,11 +145,8 @@ class Session(LocalObject):
             )  # fmt: skip
             return LockDecorator(name, create)
         core = self._core()
-        lock = new_lock(
-            Lock, self._transport, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree, release
-        )
-        if max_duration is not None:
-            lock._with_max_duration(max_duration)
+        options = lock_options(name, shared, metadata, lock_delay, reentrant, tree, in_session=True)
+        lock = new_lock(Lock, self._transport, name, 0, wait, options, core, True, release, max_duration)
         return lock._bind(self._process, self._core)
 
     @overload
@@ -195,22 +192,8 @@ class Session(LocalObject):
             )  # fmt: skip
             return LockDecorator(name, create)
         core = self._core()
-        lock = new_semaphore(
-            Lock,
-            self._transport,
-            name,
-            capacity=capacity,
-            permits=permits,
-            ttl=0,
-            wait=wait,
-            metadata=metadata,
-            lock_delay=lock_delay,
-            session=core,
-            renew=True,
-            release=release,
-        )
-        if max_duration is not None:
-            lock._with_max_duration(max_duration)
+        options = semaphore_options(capacity, permits, metadata, lock_delay)
+        lock = new_lock(Lock, self._transport, name, 0, wait, options, core, True, release, max_duration)
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:

@@ -92,6 +92,7 @@ lost = lock.lost
 sys.settrace(trace)
 for _ in range(2):
     lock.acquire().release()
+sys.settrace(None)
 print(codes)
 """
     assert await output_at(service.url, program) == "{0}"
