@@ -105,13 +105,19 @@ class Conditions:
     def _note_event(self, before: State, after: State) -> None:
         """Record a fault or a repair. The start of a newcomer and the exit of a removed node are neither.
 
-        Slow disks are one fault that lasts until the last of them has recovered.
+        Slow disks are one fault that lasts until the last of them has recovered. A disk that hangs while that of
+        another node is slow is a further fault.
         """
         changed = [
             server
             for server, process in before.servers.items()
             if after.servers.get(server) is not process
             and (server in self._routers or not self._membership.layout.is_removed(server.number))
+        ]
+        changed += [
+            node
+            for node, sync_s in after.slow_disks.items()
+            if sync_s == inf != before.slow_disks.get(node) and before.slow_disks.keys() - {node}
         ]
         is_about_disks = bool(before.slow_disks) != bool(after.slow_disks)
         is_unplanned = is_about_disks or before.cuts != after.cuts or not all(server.is_rolling for server in changed)
