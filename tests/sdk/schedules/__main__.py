@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import faulthandler
 import itertools
+import os
 import platform
 import shlex
 import sys
 import time
 from collections import Counter, defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 from tests.support.environment import isolate
 
@@ -23,8 +23,6 @@ GROUPS = {
     "real": ["threads-direct", "threads-agent", "tasks-direct", "tasks-agent"],
     "greenlets": ["greenlets-direct", "greenlets-agent"],
 }
-STUCK_S = 180
-"""The real time after which one program ends the search with the stacks of all threads."""
 
 
 def parse_options() -> argparse.Namespace:
@@ -51,31 +49,34 @@ def parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def run_mode(mode: str, run_seed, options: argparse.Namespace, seconds: float | None) -> bool:
+def cpu_time_s() -> float:
+    """Return the CPU time of this process and of its children that have ended."""
+    return sum(os.times()[:4])
+
+
+def run_mode(mode: str, search, options: argparse.Namespace, seconds: float | None) -> bool:
     """Run and report the programs of one mode, and return whether all have passed."""
     is_replay = options.replay is not None
-    seeds = itertools.repeat(options.replay) if is_replay else itertools.count(options.first)
-    counts, failures, started_s, cpu_s = Counter(), defaultdict(list), time.monotonic(), time.process_time()
-    for seed in seeds if seconds else itertools.islice(seeds, options.count or (1 if is_replay else 1000)):
-        faulthandler.dump_traceback_later(STUCK_S, exit=True)
-        record = run_seed(seed)
-        counts.update(record.counts)
-        counts.update(["programs", f"kind {record.plan.kind_name}"])
-        if record.faults:
-            failures[record.faults[0]].append(f"{seed} ({record.plan.kind_name})")
-            # A real node's timing does not replay, so the first trace of each fault is worth keeping.
-            if len(failures[record.faults[0]]) == 1:
-                without = f" --without {shlex.join(options.without)}" if options.without else ""
-                print(record, f"To replay: {COMMAND} --mode {mode} --replay {seed}{without}\n", sep="\n", flush=True)
-        elif options.traces:
-            print(record, end="\n\n")
-        if (failures and not options.keep_going) or (seconds and time.monotonic() > started_s + seconds):
-            break
-    if is_replay and not failures:
-        print(record)
+    count = sys.maxsize if seconds else options.count or (1 if is_replay else 1000)
+    results = search.repeat(options.replay) if is_replay else search.run(range(options.first, options.first + count))
+    without = f" --without {shlex.join(options.without)}" if options.without else ""
+    counts, failures, started_s, cpu_s = Counter(), defaultdict(list), time.monotonic(), cpu_time_s()
+    with closing(results):
+        for result in itertools.islice(results, count):
+            counts.update(result.counts)
+            counts.update(["programs", f"kind {result.kind}"])
+            is_new_fault = result.faults and result.faults[0] not in failures
+            if is_new_fault or options.traces or count == 1:
+                print(
+                    f"{result.trace}\nTo replay: {COMMAND} --mode {mode} --replay {result.seed}{without}\n", flush=True
+                )
+            if result.faults:
+                failures[result.faults[0]].append(f"{result.seed} ({result.kind})")
+            if (failures and not options.keep_going) or (seconds and time.monotonic() > started_s + seconds):
+                break
     print(
         f"{mode}: {sum(map(len, failures.values()))} of {counts['programs']} programs failed in "
-        f"{time.monotonic() - started_s:.1f} s ({time.process_time() - cpu_s:.1f} s of CPU without servers), "
+        f"{time.monotonic() - started_s:.1f} s ({cpu_time_s() - cpu_s:.1f} s of CPU without servers), "
         f"Python {platform.python_version()} {'with' if HAS_GIL() else 'without'} the GIL",
         *(f"  * {len(seeds)} x {fault}: {', '.join(seeds[:8])}" for fault, seeds in failures.items()),
         *(f"{count:10} {name}" for name, count in sorted(counts.items()) if options.counts),
@@ -100,10 +101,8 @@ def main() -> int:
         servers = None if modes[0] in SIMULATED else Servers(cleanup, options.servers_python)
         for mode in modes:
             if has_passed or options.keep_going:
-                with Search(mode, servers, options.without) as search:
-                    has_passed &= run_mode(
-                        mode, search.run, options, options.minutes and 60 * options.minutes / len(modes)
-                    )
+                seconds = options.minutes and 60 * options.minutes / len(modes)
+                has_passed &= run_mode(mode, Search(mode, servers, options.without), options, seconds)
     return 0 if has_passed else 1
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _thread
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -15,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from math import inf
 from random import Random
 
-from .places import global_tables
+from .places import is_sdk_module
 
 EARLY_WAKEUPS_MAX = 1000
 """The number of timeouts that may end early while the clock's own thread is blocked."""
@@ -63,10 +64,17 @@ class _Mutex:
         self.release()
 
 
+def _global_tables() -> list[dict]:
+    """Return the namespaces of the SDK's modules, and the dictionaries in them."""
+    modules = [vars(module) for name, module in list(sys.modules.items()) if is_sdk_module(name)]
+    values = (value for module in modules for name, value in module.items() if not name.startswith("__"))
+    return modules + [value for value in values if type(value) is dict]
+
+
 def _global_mutexes() -> list[tuple[dict, object]]:
     """Find the real mutexes in the SDK's global variables and tables, and return the table and the key of each."""
     kinds = _thread.LockType, _thread.RLock
-    return [(table, key) for table in global_tables() for key, value in table.items() if type(value) in kinds]
+    return [(table, key) for table in _global_tables() for key, value in table.items() if type(value) in kinds]
 
 
 class Baton:

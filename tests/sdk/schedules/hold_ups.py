@@ -75,10 +75,8 @@ class HoldUps:
             return
         record.trace(f"is held up at {place}")
         record.counts["hold-ups"] += 1
-        goal, seconds = (
-            record.position + self._scale * self._rng.choice([1, 1, 2, 3, 4, 6]),
-            self._scale * self._rng.choice([1, 2, 4]) * stage.tick_s,
-        )
+        goal = record.position + self._scale * self._rng.choice([1, 1, 2, 3, 4, 6])
+        seconds = self._scale * self._rng.choice([1, 2, 4]) * stage.tick_s
         record.delay_s += seconds
         stage.hold_up(lambda: record.position >= goal or not self._program.unfinished, seconds)
         record.trace("goes on")

@@ -28,18 +28,10 @@ def is_sdk_module(name: str) -> bool:
     return name.startswith("holdfast.") and not name.startswith("holdfast.testing")
 
 
-def global_tables() -> list[dict]:
-    """Return the namespaces of the SDK's modules, and the dictionaries in them."""
-    modules = [vars(module) for name, module in list(sys.modules.items()) if is_sdk_module(name)]
-    values = (value for module in modules for name, value in module.items() if not name.startswith("__"))
-    return modules + [value for value in values if type(value) is dict]
-
-
 def _key_of(frame: FrameType) -> int:
     """Return a number for an SDK function that is the same in every process, or 0 for other code."""
     module, name = module_of(frame), frame.f_code.co_qualname
-    # Whether a cached function runs depends on the earlier programs.
-    if not is_sdk_module(module) or hasattr(frame.f_globals.get(name.partition(".")[0]), "cache_info"):
+    if not is_sdk_module(module):
         return 0
     return zlib.crc32(f"{module} {name}".encode())
 

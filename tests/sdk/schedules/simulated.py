@@ -20,7 +20,7 @@ from holdfast.testing.world import World
 from .baton import Baton, Deadlocked
 from .checks import Record
 from .hold_ups import HoldUps
-from .places import Places, global_tables, module_of
+from .places import Places, module_of
 from .stage import Condition, Handler, run_blocking
 from .tasks import TaskProgram
 from .threads import ThreadProgram, spawn
@@ -35,18 +35,11 @@ class _Simulated:
     is_simulated, has_agent = True, False
     tick_s, lateness_s, patience_s = 0.01, 0.11, 10.0
 
-    def __init__(self, cleanup: ExitStack) -> None:
-        cleanup.callback(self._drop_clients)
-
-    def _drop_clients(self) -> None:
-        """Let the clients be collected, or the test kit would move them into the next simulation."""
-        self.client = self.rival = self._simulation = self._loop = self._baton = None
-
     def _begin(self, record: Record) -> None:
         self._start, self.prefix = self._simulation.now, f"{record.plan.seed}/lock"
 
     def now_s(self) -> float:
-        return (self._simulation.now - self._start).total_seconds() if self._simulation else 0
+        return (self._simulation.now - self._start).total_seconds()
 
     def _step_s(self, record: Record) -> float:
         """Return the clock's next step, which grows while nothing happens."""
@@ -75,11 +68,7 @@ def _is_in_test_kit(frame: FrameType) -> bool:
 
 class SimulatedThreads(_Simulated):
     def __init__(self, cleanup: ExitStack, places: Places, seed: int) -> None:
-        super().__init__(cleanup)
         _start_test_kit()
-        for table in global_tables():
-            if not table:  # It may be a cache, whose entries would add places to the next batch.
-                cleanup.callback(table.clear)
         self._places, self._baton, self._is_abandoned = places, Baton(seed), False
         cleanup.enter_context(self._baton.installed())
         self._popularity = Counter()
@@ -166,7 +155,6 @@ class SimulatedThreads(_Simulated):
 
 class SimulatedTasks(_Simulated):
     def __init__(self, cleanup: ExitStack, seed: int) -> None:
-        super().__init__(cleanup)
         self._loop = cleanup.enter_context(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)).get_loop()
         self._simulation = simulation = cleanup.enter_context(Simulation(seed=seed, stall_after=STALL_S))
         start = simulation.now

@@ -10,8 +10,6 @@ import pytest
 
 from tests.support.sources import ROOT
 
-from .search import BATCH
-
 pytestmark = pytest.mark.long
 
 
@@ -22,12 +20,12 @@ def output_of(*options: str, **environment: str) -> str:
     return done.stdout
 
 
-def test_seeds_have_the_same_traces_in_a_process_that_starts_later() -> None:
+def test_seeds_have_the_same_traces_in_another_process() -> None:
     def traces(first: int) -> list[str]:
-        output = output_of("--traces", f"--first={first}", f"--count={BATCH + 22 - first}", PYTHONHASHSEED=str(first))
+        output = output_of("--traces", f"--first={first}", f"--count={30 - first}", PYTHONHASHSEED=str(first))
         return [part[part.index("seed ") :] for part in output.split("\n\n")[:-1]]
 
-    whole, later = traces(BATCH - 1), traces(BATCH + 2)
+    whole, later = traces(0), traces(10)
     assert len(later) == 2 * 20
     assert "".join(later).count("is held up") > 20
     assert [trace for trace in later if trace not in whole] == []
