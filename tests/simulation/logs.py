@@ -16,7 +16,7 @@ rely on, the responses that they received, and the rows before the entry.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -29,12 +29,13 @@ from holdfast_common.protocol.frames import (
     Reason,
     decode_raw_list,
 )
+from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast_common.protocol.messages import Refusal
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
-from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, DelegatedHold
+from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, SEEN_BY_RETRY, DelegatedHold, Hold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
@@ -479,9 +480,12 @@ class Logs:
                 self._costs[group].check_memory(state)
                 for table in state._lock_table.locks_by_slot:
                     for lock in table.get(TENANT, {}).values():
-                        self._no_ghost(lock)
+                        self._no_ghost(lock, state._lock_table.attempts)
 
-    def _no_ghost(self, lock: Lock) -> None:
-        for item in (*lock.holders, *(lock.queue or {}).values()):
+    def _no_ghost(self, lock: Lock, attempts: Container[Hold]) -> None:
+        holders = list(lock.holders)
+        if self._watch.first_level < DISTRIBUTED_LEVEL:  # Such a group cannot cancel a grant that two attempts got.
+            holders = [hold for hold in holders if hold in attempts or not hold.flags & SEEN_BY_RETRY]
+        for item in (*holders, *(lock.queue or {}).values()):
             if self._watch.is_void(lock.name, who_of(item)):
                 self._violate("what is taken back stays away", f"{lock.name}: {who_of(item)}")
