@@ -65,13 +65,6 @@ class _Mutex:
 
 def _global_mutexes() -> list[tuple[dict, object]]:
     """Find the real mutexes in the SDK's global variables and tables, and return the table and the key of each."""
-<<<<<<< HEAD
-    tables = [vars(module) for name, module in list(sys.modules.items()) if is_sdk_module(name)]
-    tables += [
-        each for table in tables for name, each in table.items() if type(each) is dict and name != "__builtins__"
-    ]
-=======
->>>>>>> search
     kinds = _thread.LockType, _thread.RLock
     return [(table, key) for table in global_tables() for key, value in table.items() if type(value) in kinds]
 

@@ -76,13 +76,8 @@ class HoldUps:
         record.trace(f"is held up at {place}")
         record.counts["hold-ups"] += 1
         goal, seconds = (
-<<<<<<< HEAD
-            record.position + self._rng.choice([1, 1, 2, 3, 4, 6]),
-            self._rng.choice([1, 2, 4]) * stage.tick_s,
-=======
             record.position + self._scale * self._rng.choice([1, 1, 2, 3, 4, 6]),
             self._scale * self._rng.choice([1, 2, 4]) * stage.tick_s,
->>>>>>> search
         )
         record.delay_s += seconds
         stage.hold_up(lambda: record.position >= goal or not self._program.unfinished, seconds)
