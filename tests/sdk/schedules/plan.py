@@ -57,10 +57,10 @@ class Plan:
         self.kind = KINDS[self.kind_name]
         sharings = {"one object": 14 if is_simulated else 7, "two objects": 1, "new objects": 2, "own names": 1}
         self.sharing = rng.choices(list(sharings), list(sharings.values()))[0]
-        self.lags = is_simulated and rng.random() < 0.3
+        self.lags = is_simulated and rng.random() < (0.5 if has_tasks else 0.3)
         """Whether the client's messages wait for the next tick. Otherwise the test kit delivers them at once."""
         self._pauses, self._works = rng.choice(PACES)
-        self.has_jobs = rng.random() < 0.35
+        self.has_jobs = rng.random() < (0.5 if has_tasks else 0.35)
         """Whether each step is a job of a pool thread, or a task of its own."""
         self.wait = rng.choice([0, 1, 2, 3, None, None])
         self.listens = rng.random() < 0.5
@@ -98,6 +98,8 @@ class Plan:
         kind = self.kind
         forms = ["block", "block", "block", "decorator", "stack", "explicit", "timed", "acquire_and_enter"]
         forms += ["hand_over", "observe"]
+        if self.has_tasks:  # Their rules for entering a grant have the most cases.
+            forms += ["acquire_and_enter"] * 3
         if kind.is_plain or self.kind_name == "claim":
             forms.append("attempt")
         if not kind.is_recipe or self.kind_name == "once":
