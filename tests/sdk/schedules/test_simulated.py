@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from .kinds import KINDS
+from .plan import BLOCK_FORMS, LOSSES
 from .search import Search
 
 
@@ -20,3 +22,9 @@ def test_simulated_programs_pass_all_checks(mode: str, seeds: range) -> None:
     for result in Search(mode).run(seeds):
         if result.faults:
             pytest.fail(result.trace, pytrace=False)
+
+
+@pytest.mark.long
+def test_reentrant_locks_that_outlive_their_pool_jobs_pass_all_checks() -> None:
+    without = {*KINDS, *BLOCK_FORMS, *LOSSES, "timed", "attempt", "observe", "hand_over"} - {"reentrant"}
+    assert [result.trace for result in Search("threads", without=without).run(range(40)) if result.faults] == []
