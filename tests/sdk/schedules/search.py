@@ -59,16 +59,18 @@ class Search:
         """Yield the results of one seed for as long as they can differ."""
         return self._run_here(itertools.repeat(seed)) if self._path else self.run(range(seed, seed + 1))
 
-    def _run_in_fork(self, seeds: range) -> list[Result]:
+    def _run_in_fork(self, seeds: range) -> Iterator[Result]:
         def run(sender: Connection) -> None:
-            sender.send(list(self._run_here(seeds)))
+            for result in self._run_here(seeds):
+                sender.send(result)
 
         receiver, sender = multiprocessing.Pipe(duplex=False)
-        child = multiprocessing.get_context("fork").Process(target=run, args=[sender])
+        child = multiprocessing.get_context("fork").Process(target=run, args=[sender], daemon=True)
         child.start()
         sender.close()
         try:
-            return receiver.recv()
+            for _ in seeds:
+                yield receiver.recv()
         except EOFError:
             raise RuntimeError(f"the process for the seeds in {seeds} has ended early") from None
         finally:

@@ -9,6 +9,12 @@ from .plan import BLOCK_FORMS, LOSSES
 from .search import Search
 
 
+def check(search: Search, seeds: range) -> None:
+    for result in search.run(seeds):
+        if result.faults:
+            pytest.fail(result.trace, pytrace=False)
+
+
 @pytest.mark.parametrize(
     ("mode", "seeds"),
     [
@@ -19,12 +25,10 @@ from .search import Search
     ],
 )
 def test_simulated_programs_pass_all_checks(mode: str, seeds: range) -> None:
-    for result in Search(mode).run(seeds):
-        if result.faults:
-            pytest.fail(result.trace, pytrace=False)
+    check(Search(mode), seeds)
 
 
 @pytest.mark.long
 def test_reentrant_locks_that_outlive_their_pool_jobs_pass_all_checks() -> None:
     without = {*KINDS, *BLOCK_FORMS, *LOSSES, "timed", "attempt", "observe", "hand_over"} - {"reentrant"}
-    assert [result.trace for result in Search("threads", without=without).run(range(40)) if result.faults] == []
+    check(Search("threads", without=without), range(40))
