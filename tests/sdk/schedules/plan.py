@@ -66,6 +66,8 @@ class Plan:
         self.listens = rng.random() < 0.5
         self.collects = rng.random() < 0.15
         self.events = self._draw_events(is_simulated)
+        # The kit expires a lease before its holder's deadline. No real service does, so that notice must not lag.
+        self.lags &= "expire" not in self.events
         self.has_losses = any(event in LOSSES for event in self.events)
         self._forms = rng.choices(self._allowed(self._possible_forms()), k=rng.randint(1, 3))
         self._interruption_rate = rng.choice([0, 0.3, 0.6] if has_tasks else [0, 0, 0.4])

@@ -22,8 +22,8 @@ class Program(ABC):
     def __init__(self, record: Record) -> None:
         self.record, self.plan, self.stage = record, record.plan, record.stage
         self.is_running = False
-        self.unfinished: list[object] = list(self.plan.scripts)
-        """The scripts, and the calls that helpers have taken over."""
+        self.unfinished: list[object] = list(range(len(self.plan.scripts)))
+        """The numbers of the scripts, and the calls that helpers have taken over."""
         callers = range(len(self.plan.scripts))
         self.names = [f"{self.stage.prefix}{number if self.plan.sharing == 'own names' else 0}" for number in callers]
         if self.plan.kind_name == "tree" or self.plan.seed % 2:  # A tag also keeps a sibling in the same shard group.

@@ -107,7 +107,7 @@ class TaskProgram(Program):
                 work.add_done_callback(lambda _: self._wake_waiters())
                 await self.until(work.done, 2 * self.stage.patience_s)
             await work
-        self._finish(script)
+        self._finish(caller)
         await self._is_over.wait()  # The end of a task would release what it has left held.
 
     async def _run_step(self, caller: int, step: Step) -> None:

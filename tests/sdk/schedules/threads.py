@@ -79,7 +79,7 @@ class ThreadProgram(Program):
                 pool.submit(self._run_step, caller, step).result()
             else:
                 self._run_step(caller, step)
-        self.unfinished.remove(script)
+        self.unfinished.remove(caller)
         self.is_over.wait()  # The end of a thread would release what it has left held.
         if pool:
             pool.shutdown()
