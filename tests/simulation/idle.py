@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from holdfast_common.protocol.frames import Reason
+from holdfast_shard.machine.handlers.release import _AWAITING_RENEWER
 from holdfast_shard.machine.table.rows import DelegatedHold
 from tests.simulation.entries import who_of
 from tests.simulation.failures import NoProgress
@@ -97,6 +98,8 @@ class Idle:
             return f"{ask.who} has not been told"
         if self._watch.is_void(ask.lock.name, ask.who):
             return f"{ask.who} does not want it"
+        if hold.renewer == _AWAITING_RENEWER and not ask.believed:
+            return None  # The next agent cannot take over a lock that was revoked before its reclaim.
         if hold.revocation is not None and ask.is_told and not ask.runs_out:
             return f"{ask.who} has lost it and {'believes in it' if ask.believed else 'does not let go'}"
         return None
