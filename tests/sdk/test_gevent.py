@@ -79,3 +79,22 @@ async def test_next_job_of_a_pool_does_not_reenter_a_lock(start: str) -> None:
         assert await output_at(service.url, STARTS[start] + JOBS) == "[True, False]"
     finally:
         await service.stop()
+
+
+async def test_time_limit_of_a_greenlet_costs_no_other_lock_when_its_call_starts_a_thread(service: Service) -> None:
+    program = f"""
+{PATCH}
+import gevent, holdfast.sync
+
+client = holdfast.sync.connect()
+bystander, lock = client.lock("a").acquire(), client.lock("b", release="lazy").acquire()
+
+def release():
+    gevent.kill(gevent.getcurrent())  # This takes effect at the next switch.
+    lock.release()  # The first lazy release starts the timer's thread.
+
+gevent.sleep(0.01)
+gevent.spawn(release).join()
+print(bystander.owned())
+"""
+    assert await output_at(service.url, program) == "True"
