@@ -53,6 +53,8 @@ def unedited_tests(tree: Path, checkout: Path) -> list[Path]:
     edited = {file for file in tree.glob("tests/**/*.py") if not is_same(file)}
     # The root has only plugins, which select tests and clean their environment.
     edited |= {file.parent for file in edited if not file.match("test_*.py")} - {tree / "tests"}
+    if any(file.is_relative_to(tree / "tests/support") for file in edited):
+        return []
     return [file for file in sorted(tree.glob("tests/**/test_*.py")) if edited.isdisjoint([file, *file.parents])]
 
 

@@ -48,7 +48,7 @@ def _only_sets_lost(self: TaskHolder, grant: TaskGrant, reason: Reason) -> None:
 
 
 def _keeps_no_time(self: AgentCore) -> None:
-    self.wake_ms = inf
+    self._wake_times_ms = [inf]
 
 
 def _takes_any_end_for_a_hang_up(self: ConnectionHolding, *, hung_up: bool) -> None:

@@ -27,10 +27,21 @@ def call_under(interleaving, work):
         work()
 
 
-def test_interrupted_late_release_spares_the_next_holder(holdfast_sync_sim):
-    def interrupt():
-        raise TimeoutError
+def interrupt():
+    raise TimeoutError
 
+
+def test_interrupted_release_frees_a_lock_that_was_handed_over(holdfast_sync_sim):
+    client = holdfast.sync.connect()
+    for interleaving in interleavings(interrupt, "holdfast._client.ownership"):
+        lock = client.lock("a").acquire().hand_over()
+        with contextlib.suppress(TimeoutError):
+            call_under(interleaving, lock.release)
+        holdfast_sync_sim.advance()
+        assert not lock.locked()
+
+
+def test_interrupted_late_release_spares_the_next_holder(holdfast_sync_sim):
     client = holdfast.sync.connect()
     for interleaving in interleavings(interrupt):
         lock = in_thread(client.lock("a").acquire)
