@@ -194,3 +194,25 @@ async def test_task_sees_the_loss_of_a_shielded_acquire_after_another_task_has_t
         await lock.release()
     assert lock.token == await other
     await lock.release()
+
+
+async def test_late_release_frees_a_stolen_grant_whose_copy_was_forgotten(holdfast_sim):
+    async def release_later():
+        await is_stolen.wait()
+        await lock.release()
+
+    async def take():
+        return await lock.acquire(), asyncio.create_task(release_later())
+
+    client, is_stolen = await holdfast.connect(), asyncio.Event()
+    lock = await client.semaphore("a", 2).acquire()
+    [(_kept_copy, releaser)] = await asyncio.gather(take())
+    steal = asyncio.create_task((await holdfast.connect()).steal("a"))
+    await holdfast_sim.advance()
+    with pytest.raises(LockLost):
+        await lock.release()
+    is_stolen.set()
+    with pytest.raises(LockLost):
+        await releaser
+    await holdfast_sim.advance()
+    await steal.result().release()
