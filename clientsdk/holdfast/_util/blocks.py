@@ -15,7 +15,7 @@ reports when that callable is dropped::
             ...
 
 A traceback or another thread may keep the block alive after the manager has dropped it, and the cleanup then runs even
-after ``__exit__``. So a manager that can be entered again must check in its cleanup that the block is still current.
+after ``__exit__``. So the cleanup must not affect a later block of the same manager.
 
 Only ``with`` statements are watched. ``ExitStack`` and programs that call the methods themselves may drop a reference
 to ``__exit__`` while they still rely on the block.
@@ -27,14 +27,14 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from holdfast._util.introspection import get_frame, starts_with_statement
 
 Exit = TypeVar("Exit", bound=Callable[..., object])
 
-_thread_state: Final = threading.local()
-"""Thread-local state. Its ``block`` attribute is for the ``with`` statement that is about to call ``__enter__``."""
+_thread_state: Final[Any] = threading.local()
+"""The statements that are about to call ``__enter__``, by manager, because a signal handler may run another first."""
 
 
 class WithBlock(weakref.ref["partial[object]"]):
@@ -63,7 +63,7 @@ class _WatchedExit:
         if starts_with_statement(frame):
             block = WithBlock(bound, _on_statement_end)
             block.frame_id = id(frame)
-            _thread_state.block = block
+            _thread_state.__dict__[id(manager)] = block
         return bound
 
 
@@ -79,8 +79,8 @@ def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -
     Call this first in ``__enter__``; the block's ``clean_up`` can be set later. Return None if ``__enter__`` was not
     called by a ``with`` statement.
     """
-    block: WithBlock | None = _thread_state.__dict__.pop("block", None)
-    if block is None or (bound := block()) is None or bound.args[0] is not manager:
+    block: WithBlock | None = _thread_state.__dict__.pop(id(manager), None)
+    if block is None or block() is None:
         return None
     if clean_up is not None:
         block.clean_up = clean_up

@@ -107,3 +107,22 @@ sys.settrace(None)
 print(codes)
 """
     assert await output_at(service.url, program) == "{0}"
+
+
+def test_generator_finds_its_block_although_a_signal_handler_ran_another_as_it_entered(holdfast_sync_sim):
+    def dependency():
+        with claims as claim:
+            yield claim
+
+    def handler():
+        with client.lock("other"):
+            pass
+
+    client = holdfast.sync.connect()
+    claims, generator = client.claim_any(["a", "b"]), dependency()
+    other = in_thread(claims.acquire)
+    with Interleaving(handler, 0, modules="holdfast._sync.lock", event="call"):
+        own = next(generator)
+    in_thread(next, generator, None)
+    assert (own.held, other.held) == (False, True)
+    other.release()
