@@ -213,6 +213,6 @@ async def test_late_release_frees_a_stolen_grant_whose_copy_was_forgotten(holdfa
         await lock.release()
     is_stolen.set()
     with pytest.raises(LockLost):
-        await releaser
-    await holdfast_sim.advance()
+        await asyncio.gather(releaser)
+    await holdfast_sim.advance(1)
     await steal.result().release()
