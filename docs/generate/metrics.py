@@ -52,7 +52,7 @@ def server_metrics(create: Callable[[], Instruments]) -> set[Metric]:
 def sdk_metrics() -> set[Metric]:
     """Return the SDK's metrics, under their OpenTelemetry names."""
     provider = MagicMock()
-    otel._Instruments(provider)
+    otel._Instruments(provider, {})
     calls = provider.get_meter().method_calls  # Such as create_histogram(name, unit, description).
     return {Metric(arguments[0], method.rpartition("_")[2], arguments[-1]) for method, arguments, _ in calls}
 

@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any, Self
 if TYPE_CHECKING:
     from holdfast_common.protocol.frames import Reason
 
-    from .grant import GrantRecord
-    from .ownership import AcquireCall, CallPath
+    from .ownership.lineage import AcquireCall
+    from .ownership.probes import CallPath
 
 
 class Holder:
-    """Describes the task or thread that a grant belongs to, and tells it when the grant ends."""
+    """Describes the task or thread that a grant belongs to, and tells it when the grant ends.
+
+    The methods take the grant record as an argument, because a reference to it would form a cycle.
+    """
 
     owner: Any = None
     """The task or thread that has acquired or entered the grant. With None, the grant only waits to be released."""
@@ -40,24 +43,24 @@ class Holder:
         """The task or thread that has the grant now, or None if all of them have ended."""
         raise NotImplementedError
 
-    def has_left_client(self, grant: GrantRecord[Self]) -> bool:
+    def has_left_client(self, grant: Any) -> bool:
         """Return whether the program has given up the grant without a release, as by closing the client."""
         raise NotImplementedError
 
-    def pass_on(self, previous: GrantRecord[Self], grant: GrantRecord[Self]) -> None:
+    def pass_on(self, previous: Any, grant: Any) -> None:
         """Move the ``lost`` signal to the next grant, because the program may have obtained it before the acquire."""
         raise NotImplementedError
 
-    def on_dropped(self, grant: GrantRecord[Self]) -> None:
+    def on_dropped(self, grant: Any) -> None:
         """End a grant whose lock object the program has dropped, once the program can no longer rely on it."""
         raise NotImplementedError
 
-    def notify_loss(self, grant: GrantRecord[Self], reason: Reason) -> None:
+    def notify_loss(self, grant: Any, reason: Reason) -> None:
         """Set ``lost`` and call the callbacks."""
         raise NotImplementedError
 
-    def notify_release(self, grant: GrantRecord[Self]) -> None:
+    def notify_release(self, grant: Any) -> None:
         """React to the program's own release of a grant that has a ``lost`` signal."""
 
-    def interrupt_block(self, grant: GrantRecord[Self]) -> None:
+    def interrupt_block(self, grant: Any) -> None:
         """Interrupt the block that runs under a lost grant. Only a task can be interrupted."""
