@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -31,13 +30,11 @@ class CallCounter:
     @contextlib.contextmanager
     def counting(self):
         before = sys.getprofile()
-        gc.disable()  # The finalizers of earlier tests' locks would count too.
         sys.setprofile(self)
         try:
             yield
         finally:
             sys.setprofile(before)
-            gc.enable()
 
 
 async def block(lock, _):
