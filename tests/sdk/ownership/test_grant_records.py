@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import copy
 from unittest import mock
 
@@ -216,3 +217,41 @@ async def test_late_release_frees_a_stolen_grant_whose_copy_was_forgotten(holdfa
         await asyncio.gather(releaser)
     await holdfast_sim.advance(1)
     await steal.result().release()
+
+
+async def test_shielded_late_release_leaves_the_lost_grant_of_another_task(holdfast_sim):
+    async def lose_and_release():
+        await lock.acquire()
+        await client.force_release("a", now=True)
+        await may_release.wait()
+        await lock.release()
+
+    client, may_release = await holdfast.connect(), asyncio.Event()
+    lock = client.lock("a")
+    token = (await asyncio.shield(lock.acquire())).token
+    await client.force_release("a", now=True)
+    other = asyncio.create_task(lose_and_release(), context=contextvars.Context())
+    await holdfast_sim.advance()
+    with pytest.raises(LockLost) as loss:
+        await asyncio.shield(lock.release())
+    may_release.set()
+    with pytest.raises(LockLost) as others_loss:
+        await other
+    assert token == loss.value.token < others_loss.value.token
+
+
+async def test_recipe_shows_the_loss_of_a_shielded_acquire_rather_than_an_earlier_grant(holdfast_sim):
+    async def hold(seconds):
+        async with claims:
+            await asyncio.sleep(seconds)
+
+    client = await holdfast.connect()
+    claims = client.claim_any(["a", "b"])
+    other = asyncio.create_task(hold(60))
+    await holdfast_sim.advance()
+    await hold(0)
+    await client.force_release((await asyncio.shield(claims.acquire())).name, now=True)
+    await asyncio.gather(hold(0))
+    assert claims.loss == holdfast.Reason.FORCED
+    other.cancel()
+    await asyncio.wait([other])
