@@ -43,9 +43,9 @@ ONLY_IN_FULL = re.compile(
 
 
 def sample(tests: Iterable[str]) -> set[str]:
-    """Return the node ids to keep. The choice depends only on the ids of a test's variants."""
+    """Return the node ids to keep. The choice depends only on the ids, and not on their order."""
     families, kept = defaultdict(list), set()
-    for test in filterfalse(ONLY_IN_FULL.search, tests):
+    for test in filterfalse(ONLY_IN_FULL.search, sorted(tests)):
         if ALWAYS.search(test) or not THINNED.match(test):
             kept.add(test)
         function, _, parameters = test.partition("[")

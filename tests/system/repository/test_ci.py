@@ -58,5 +58,6 @@ def test_suites_list_only_existing_tests():
 def test_sample_has_each_scenario_and_each_way_to_hold_a_lock():
     test = "tests/system/holders/test_contract.py::test_holder_keeps_the_contract"
     long = {f"{test}[{s.id}-{way.id}]": (s.id, way.id) for s, way in combinations() if not (s.is_fast and way.is_fast)}
+    assert sample(long) == sample(reversed(long))
     runs = Counter(part for each in sample(long) for part in enumerate(long[each]))
     assert {part for pair in long.values() for part in enumerate(pair) if runs[part] < 2} == set()
