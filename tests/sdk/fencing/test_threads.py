@@ -47,7 +47,7 @@ def run_threads(work, seed, count=THREADS):
             if not frame.f_globals.get("__name__", "").startswith("holdfast.fencing"):
                 return None
             if pauses.random() < 0.01:
-                time.sleep(pauses.choice([0.0001, 0.002]))
+                time.sleep(pauses.choice([0.0001, 0.002]))  # a seeded delay varies the order of the threads
             return trace
 
         sys.settrace(trace)
@@ -92,7 +92,7 @@ class FileProgram:
 
     def work(self, token):
         self._accepted.append(token)
-        time.sleep(0.001)
+        time.sleep(0.001)  # another thread can overlap this one
         assert max(self._accepted) == token, "a body runs after a newer token was accepted"
 
     @contextmanager

@@ -111,7 +111,7 @@ class RealBlocking(_Real):
         for _ in range(ceil(seconds / self.tick_s)):
             if condition():
                 return
-            time.sleep(self.tick_s)
+            time.sleep(self.tick_s)  # the polling interval
 
 
 class RealThreads(RealBlocking):
