@@ -20,16 +20,18 @@ class Memory(NamedTuple):
 
 
 class _CgroupFormat(NamedTuple):
-    limit_file: str
+    limit_files: tuple[str, ...]
     usage_file: str
     page_cache: re.Pattern[str]
     """The pattern of the values in ``memory.stat`` that the kernel can reclaim."""
 
 
 _CGROUP_FORMATS: Final = {
-    "cgroup2": _CgroupFormat("memory.max", "memory.current", re.compile(r"(?m)^(?:in)?active_file (\d+)")),
+    "cgroup2": _CgroupFormat(
+        ("memory.max", "memory.high"), "memory.current", re.compile(r"(?m)^(?:in)?active_file (\d+)")
+    ),
     "cgroup": _CgroupFormat(
-        "memory.limit_in_bytes", "memory.usage_in_bytes", re.compile(r"(?m)^total_(?:in)?active_file (\d+)")
+        ("memory.limit_in_bytes",), "memory.usage_in_bytes", re.compile(r"(?m)^total_(?:in)?active_file (\d+)")
     ),
 }
 _MACHINE_FREE: Final = re.compile(r"(?m)^(?:MemAvailable|SwapFree): +(\d+) kB")
@@ -71,13 +73,14 @@ class MemoryGauge:
         return Memory(max(free, 0), limit, resident)
 
     def _read_cgroups(self, machine_total: int) -> Iterator[tuple[int, int]]:
-        """Yield the free memory and the limit of each cgroup that has a limit. Page cache counts as free."""
+        """Yield the free memory and the value of each limit of the cgroups. Page cache counts as free."""
         for directory, files in self._cgroups:
-            with suppress(OSError):
-                limit = (directory / files.limit_file).read_text().strip()
-                if limit.isdecimal() and int(limit) < machine_total:
-                    cached = _sum(files.page_cache, (directory / "memory.stat").read_text())
-                    yield int(limit) - int((directory / files.usage_file).read_text()) + cached, int(limit)
+            for limit_file in files.limit_files:
+                with suppress(OSError):
+                    limit = (directory / limit_file).read_text().strip()
+                    if limit.isdecimal() and int(limit) < machine_total:
+                        cached = _sum(files.page_cache, (directory / "memory.stat").read_text())
+                        yield int(limit) - int((directory / files.usage_file).read_text()) + cached, int(limit)
 
 
 def _sum(pattern: re.Pattern[str], text: str) -> int:
@@ -97,5 +100,5 @@ def _find_cgroups(process: Path) -> Iterator[tuple[Path, _CgroupFormat]]:
         if kind in paths and paths[kind].is_relative_to(root):
             own = paths[kind].relative_to(root)
             for directory in (Path(mount_point, each) for each in (own, *own.parents)):
-                if (directory / _CGROUP_FORMATS[kind].limit_file).exists():
+                if (directory / _CGROUP_FORMATS[kind].usage_file).exists():
                     yield directory, _CGROUP_FORMATS[kind]

@@ -97,6 +97,17 @@ def test_unit_in_cgroup_v2_counts_page_cache_as_free(machine: Machine) -> None:
     assert machine.read() == reading(410, 1000)
 
 
+@pytest.mark.parametrize(
+    ("hard", "high", "limit"),
+    [(None, 300 * MIB, 300), (1000, 300 * MIB, 300), (250, 300 * MIB, 250), (250, "max", 250)],
+)
+def test_lower_of_memory_high_and_memory_max_decides(machine, hard, high, limit):
+    machine.join("0::/node\n", ("cgroup2", "/", ""))
+    machine.limit_v2("node", hard, 200)
+    (machine.cgroups / "node/memory.high").write_text(f"{high}\n")
+    assert machine.read() == reading(limit - 200, limit)
+
+
 def test_ancestor_that_leaves_less_decides(machine: Machine) -> None:
     machine.join("0::/pods/pod/node\n", ("cgroup2", "/", ""))
     machine.limit_v2("pods", 4000, 3950)
