@@ -14,7 +14,7 @@ import msgspec
 from holdfast._transport.api_keys import key_source_of
 from holdfast._transport.diagnosis import SILENCE_HINT, explain_dial_error, explain_handshake_failure
 from holdfast._transport.dialing import STAGGER_S_MAX
-from holdfast._transport.dns import addresses_within
+from holdfast._transport.dns import lookup_limit_s, resolver
 from holdfast._transport.url import Address, parse_url
 from holdfast._util.fork import delaying_forks
 from holdfast_common.protocol.errors import BadMessage, Unavailable
@@ -88,9 +88,10 @@ def fetch_status(
 def _resolve(host: str, port: int, timeout_s: float) -> list[_Target]:
     """Return a target for each address of the host, or raise :class:`Unavailable`."""
     try:
-        return [(host, port, ip) for ip in addresses_within(host, port, timeout_s)]
+        addresses = resolver.resolve_blocking(host, port, lookup_limit_s(timeout_s), patience_s=timeout_s / 2)
     except OSError as error:
-        raise _no_response(host, port, error.strerror or str(error) or "timed out") from None
+        raise _no_response(host, port, error.strerror or str(error)) from None
+    return [(host, port, ip) for ip in addresses]
 
 
 def _no_response(host: str, port: int, reason: str) -> Unavailable:

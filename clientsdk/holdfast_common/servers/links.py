@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import random
 import socket
@@ -12,8 +11,10 @@ import ssl
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from holdfast_common.protocol._racing import race
+from holdfast_common.protocol._resolver import LOOKUP_S_MAX, LookupResult, LookupTimeout, Resolver
 from holdfast_common.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast_common.protocol.frames import DECODE_ERRORS, encode
 from holdfast_common.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
@@ -25,6 +26,7 @@ from holdfast_common.servers.logs import LogThrottle
 
 _NAME_MISMATCH: Final = 62
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH."""
+_resolvers: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Resolver]] = WeakKeyDictionary()
 
 log = logging.getLogger("holdfast.links")
 
@@ -80,17 +82,36 @@ async def _open_socket(endpoint: tuple[str, int]) -> socket.socket:
     return sock
 
 
-async def resolve(address: str) -> list[str]:
-    """Return ``IP:PORT`` for every IP address of a host, such as all pods of a service. Raises ``OSError``."""
+def _start_lookup(host: str, port: int, on_result: Callable[[LookupResult], None]) -> asyncio.Task[None]:
+    async def look_up() -> None:
+        try:
+            on_result(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except (OSError, UnicodeError) as error:
+            on_result(error)
+
+    return asyncio.create_task(look_up(), name=f"resolve {host}")
+
+
+def _resolver() -> Resolver:
+    loop = asyncio.get_running_loop()
+    if loop not in _resolvers:
+        _resolvers[loop] = Resolver(_start_lookup, lambda: asyncio.get_running_loop().time())
+    return _resolvers[loop]
+
+
+def prefetch(address: str) -> None:
+    """Resolve an address in the background, so that it can be dialled after the name servers have failed."""
+    with contextlib.suppress(ValueError):  # Dialling reports an invalid address.
+        _resolver().prefetch(*split_address(address))
+
+
+async def resolve(address: str, timeout_s: float = LOOKUP_S_MAX) -> list[str]:
+    """Return ``IP:PORT`` for every IP address of a host, such as all pods of a service.
+
+    If the lookup fails or is slow, return the last answer. Without one, raise ``OSError``.
+    """
     host, port = split_address(address)
-    with contextlib.suppress(ValueError):
-        ipaddress.ip_address(host)
-        return [address]
-    try:
-        infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except UnicodeError as error:
-        raise OSError(f"{host} is not a valid host name: {error}") from None
-    return list(dict.fromkeys(join_address(str(sockaddr[0]), port) for *_, sockaddr in infos))
+    return [join_address(ip, port) for ip in await _resolver().resolve(host, port, timeout_s)]
 
 
 async def resolve_all(
@@ -101,8 +122,7 @@ async def resolve_all(
     errors: dict[str, Exception] = {}
     for address in addresses:
         try:
-            async with asyncio.timeout(timeout_s):
-                resolved += await resolve(address)
+            resolved += await resolve(address, timeout_s)
         except OSError as error:
             errors[address] = error
     return list(dict.fromkeys(resolved)), errors
@@ -224,6 +244,10 @@ class Dialer:
                 connection.send(Msg.HELLO, 0, 0, encode(self._build_hello()))
                 await handshake_done.wait()
             return await ended
+        except TimeoutError:
+            if connection is None and _resolver().awaits_first_answer(host := split_address(address)[0]):
+                raise LookupTimeout.of(host) from None
+            raise
         finally:
             if connection is not None:
                 connection.abort()

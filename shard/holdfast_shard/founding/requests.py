@@ -57,8 +57,7 @@ class NodeRequests:
     async def ask(self, address: str) -> NodeState | Exception:
         """Return the state of the node at an address, or the error that has kept it from responding."""
         try:
-            async with asyncio.timeout(ASK_TIMEOUT_S):
-                resolved = await resolve(address)
+            resolved = await resolve(address)
         except OSError as error:
             return error
         results = await asyncio.gather(*map(self._ask_one, resolved))
