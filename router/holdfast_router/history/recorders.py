@@ -31,6 +31,7 @@ from ..meta.directory import Directory
 PROBE_S: Final = 2.0
 """The time for which a router waits for a recorder's state."""
 QUERY_ATTEMPTS: Final = 2
+"""The number of recorders for which a query waits in vain. One that rejects it does not count."""
 QUERIES_PER_TENANT_MAX: Final = 8
 """The number of a tenant's queries that may be in flight on one router."""
 THROTTLED_RETRY_MS: Final = 1000
@@ -162,7 +163,8 @@ class Recorders:
         if not self.working:
             await self.probe()
         reason = "no node with a recorder is connected"
-        for node in list(dict.fromkeys([*self.working, *self._candidates()]))[:QUERY_ATTEMPTS]:
+        attempts = 0
+        for node in dict.fromkeys([*self.working, *self._candidates()]):
             try:
                 return await self.ask_node(node, TO_RECORDER, body, result)
             except HistoryFailed as error:
@@ -172,6 +174,9 @@ class Recorders:
                 # The node's log has the details of other failures, which tenants need not see.
                 is_public = str(error) in (LOW_DISK, NO_RESPONSE)
                 reason = str(error) if is_public else "no recorder works at present, and the logs of the nodes say why"
+                attempts += error.failure is not Failure.REJECTED
+                if attempts == QUERY_ATTEMPTS:
+                    break
         raise Unavailable(f"the history is unavailable: {reason}")
 
     def close(self) -> None:

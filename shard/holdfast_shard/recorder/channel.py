@@ -8,7 +8,9 @@ from typing import Final
 FILE: Final = "history.sqlite"
 WAL_FILE: Final = f"{FILE}-wal"
 CORRUPT_FILE: Final = f"{FILE}.corrupt"
-FILES: Final = (FILE, WAL_FILE, CORRUPT_FILE)
+SALVAGE_FILE: Final = f"{FILE}.salvage"
+"""A damaged file whose intact rows have not all been moved to the new one yet."""
+FILES: Final = (FILE, WAL_FILE, CORRUPT_FILE, SALVAGE_FILE)
 
 REQUEST_HEADER: Final = struct.Struct("<IdqH")
 """The length of the body, the ``time.monotonic()`` of sending, the cluster's Unix time in milliseconds, and the number

@@ -22,12 +22,14 @@ from holdfast_common.protocol.history import (
     decode_span,
 )
 
-from . import retention
+from . import integrity, retention
 from .schema import INSERTS
 
 COPY_BYTES: Final = 256 << 10
 """The size of one piece. It shares a connection with lock operations."""
 ROW_OVERHEAD_BYTES: Final = 48
+
+_CHANGES: Final = "writer = ? AND change > ? AND change <= ?"
 
 RecordRow = tuple[Count, Count, Count, Count, Count, Count, str, str, bytes]
 
@@ -72,6 +74,8 @@ def export(db: sqlite3.Connection, request: Export) -> Exported:
             if size >= COPY_BYTES:
                 copy.through = change
                 break
+    found = [*copy.points, *copy.records, *copy.spans]
+    integrity.check_complete(db, _CHANGES, (copy.writer, copy.after, copy.through), found)
     rows = encode(copy)
     parse_copy(rows)
     return Exported(copy.through, rows)
@@ -79,8 +83,8 @@ def export(db: sqlite3.Connection, request: Export) -> Exported:
 
 def _changes(db: sqlite3.Connection, table: str, copy: Copy, cursors: ExitStack) -> Iterator[tuple[int, str, Any]]:
     """Return a writer's rows up to its mark. The records beyond it have come early, and have holes between them."""
-    query = f"SELECT * FROM {table} WHERE writer = ? AND change > ? AND change <= ? ORDER BY change"
-    rows = cursors.enter_context(closing(db.execute(query, (copy.writer, copy.after, copy.through))))
+    query = f"SELECT * FROM {table} WHERE {_CHANGES} ORDER BY change"
+    rows = cursors.enter_context(closing(integrity.read(db, query, (copy.writer, copy.after, copy.through))))
     return ((row[1], table, row) for row in rows)
 
 
@@ -91,7 +95,7 @@ def _size_of(row: tuple[object, ...]) -> int:
 def export_records(db: sqlite3.Connection, request: ExportRecords) -> ExportedRecords:
     query = "SELECT * FROM records WHERE kind = ? AND (at, writer, change) > (?, ?, ?) ORDER BY at, writer, change"
     found, size, last = [], 0, None
-    with closing(db.execute(query, (request.kind, *request.after))) as cursor:
+    with closing(integrity.read(db, query, (request.kind, *request.after))) as cursor:
         for row in cursor:
             found.append(row)
             size += _size_of(row)
@@ -106,8 +110,7 @@ def export_records(db: sqlite3.Connection, request: ExportRecords) -> ExportedRe
 def store_records(db: sqlite3.Connection, rows: list[RecordRow]) -> int:
     """Store the records that lie beyond their writers' marks, and return how many of them are new."""
     known = marks(db)
-    beyond = [row for row in rows if row[1] > known.get(row[0], 0)]
-    return db.executemany(INSERTS["records"], beyond).rowcount if beyond else 0
+    return sum(integrity.insert(db, "records", row) for row in rows if row[1] > known.get(row[0], 0))
 
 
 def store(db: sqlite3.Connection, copy: Copy) -> None:
@@ -119,6 +122,8 @@ def store(db: sqlite3.Connection, copy: Copy) -> None:
     if not known:  # A new file never gets the points that its source has evicted.
         for step_ms, at_ms in copy.floors.items():
             retention.raise_floor(db, step_ms, at_ms)
-    for table, statement in INSERTS.items():
-        db.executemany(statement, (row for row in getattr(copy, table) if row[1] > mark))
+    for table in INSERTS:
+        for row in getattr(copy, table):
+            if row[1] > mark:
+                integrity.insert(db, table, row)
     db.execute("INSERT OR REPLACE INTO writers VALUES (?, ?)", (copy.writer, copy.through))

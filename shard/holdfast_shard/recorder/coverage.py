@@ -9,6 +9,8 @@ from typing import Final
 
 from holdfast_common.protocol.history import Gap, Span, decode_span
 
+from . import integrity
+
 LOST_ROUNDS: Final = 2
 """The rounds that a failed server takes with it: the current one, and one that was not delivered yet."""
 OVERDUE_MS: Final = 5_000
@@ -22,8 +24,8 @@ class Coverage:
     """The coverage from ``since_ms`` on, and somewhat before it."""
 
     def __init__(self, db: sqlite3.Connection, since_ms: int, now_ms: int) -> None:
-        rows = db.execute("SELECT body FROM spans WHERE until >= ?", (min(since_ms, now_ms) - 60_000,))
-        self._spans = sorted((decode_span(body) for (body,) in rows), key=lambda each: (*_process(each), each.first))
+        rows = integrity.read(db, "SELECT * FROM spans WHERE until >= ?", (min(since_ms, now_ms) - 60_000,))
+        self._spans = sorted((decode_span(body) for *_, body in rows), key=lambda each: (*_process(each), each.first))
         self._now_ms = now_ms
         self._has_earlier = bool(db.execute("SELECT 1 FROM spans WHERE until < ? LIMIT 1", (since_ms,)).fetchone())
         begun = [span for span in self._spans if span.from_ms <= now_ms + AHEAD_MS]

@@ -16,8 +16,10 @@ from holdfast_common.protocol.history import LOW_DISK
 from holdfast_common.protocol.limits import HISTORY_BYTES_MIN, HISTORY_FREE_BYTES
 
 from . import retention
-from .channel import CORRUPT_FILE, FILE, FILES, WAL_FILE
-from .schema import FORMAT, PAGE_BYTES, SCHEMA, SQLITE_MIN
+from .channel import CORRUPT_FILE, FILE, FILES, SALVAGE_FILE, WAL_FILE
+from .integrity import Damaged
+from .salvage import Salvage
+from .schema import CHECKSUMS, FORMAT, PAGE_BYTES, SCHEMA, SQLITE_MIN
 from .writer import Writer
 
 RESERVE_BYTES_MAX: Final = 32 << 20
@@ -27,11 +29,13 @@ CHECKPOINT_S: Final = 600.0
 SHRINK_STEPS_MAX: Final = 20
 """The number of transactions with which the file shrinks between two requests."""
 PAGES_PER_STEP: Final = 512
+REFILL_MS: Final = 30_000
+"""The time after a salvage within which all routers have probed the recorders, and so prefer a complete one."""
 
 _DAMAGE_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
 _DAMAGE_TEXTS: Final = ("no such table", "no such column", "already exists", "unsupported file format", "to UTF-8")
 """The words that show damage in errors without a code of their own."""
-_INVALID_VALUE: Final = (msgspec.DecodeError, UnicodeDecodeError, TypeError)
+_INVALID_VALUE: Final = (Damaged, msgspec.DecodeError, UnicodeDecodeError, TypeError)
 """The errors that a damaged value causes. SQLite has no checksums, so one wrong byte can turn a number into NULL."""
 
 
@@ -49,7 +53,15 @@ class HistoryFile:
         self._problem = ""
         self._writer: Writer | None = None
         self._checkpoint_due_s = time.monotonic() + CHECKPOINT_S
+        self._salvage: Salvage | None = None
+        self._refill_ms = range(0)
         self.is_sole_copy = False
+        self.now_ms = 0
+
+    @property
+    def is_refilling(self) -> bool:
+        """Whether a router may not know yet that the file has lost rows which other recorders have."""
+        return self.now_ms in self._refill_ms
 
     @contextmanager
     def use(self) -> Iterator[Writer]:
@@ -99,7 +111,8 @@ class HistoryFile:
             return  # The file system does not report its size.
         spare_bytes = disk.f_bavail * disk.f_frsize - HISTORY_FREE_BYTES
         if spare_bytes < 0:
-            (self._directory / CORRUPT_FILE).unlink(missing_ok=True)
+            self._stop_salvage()
+            self._delete(CORRUPT_FILE, SALVAGE_FILE)
         self._room_bytes = min(self._size_bytes, spare_bytes + self._size_of(FILE) + self._size_of(WAL_FILE))
         if self._room_bytes < HISTORY_BYTES_MIN:
             self.erase()
@@ -118,13 +131,37 @@ class HistoryFile:
         if not self._size_of(FILE):
             (self._directory / WAL_FILE).unlink(missing_ok=True)
         db = sqlite3.connect(self._directory.absolute() / FILE, timeout=0)
+        writer = Writer(db)
         try:
             self._prepare(db)
+            if self._size_of(SALVAGE_FILE):
+                self._continue_salvage(writer)
         except BaseException:
             db.close()
             raise
-        self._writer, self._problem = Writer(db), ""
-        return self._writer
+        self._writer, self._problem = writer, ""
+        return writer
+
+    def _continue_salvage(self, writer: Writer) -> None:
+        """Move some rows out of the damaged file. Raise :class:`Unusable` if more remain."""
+        path = self._directory / SALVAGE_FILE
+        self._salvage = self._salvage or Salvage(path, self.now_ms, is_sole_copy=self.is_sole_copy)
+        with writer.db:
+            is_done = self._salvage.advance(writer)
+        self._checkpoint(writer.db)
+        if not is_done:
+            raise Unusable(f"{FILE} was damaged, and its intact rows are being moved to a new file")
+        if self._salvage.is_sole_copy:
+            path.replace(self._directory / CORRUPT_FILE)
+        else:
+            path.unlink()
+            self._refill_ms = range(self.now_ms - REFILL_MS, self.now_ms + REFILL_MS)  # The clock may step back.
+        self._stop_salvage()
+
+    def _stop_salvage(self) -> None:
+        salvage, self._salvage = self._salvage, None
+        if salvage is not None:
+            salvage.close()
 
     def _prepare(self, db: sqlite3.Connection) -> None:
         # The exclusive lock needs no shared memory, and keeps out a recorder that has hung on the disk.
@@ -136,7 +173,8 @@ class HistoryFile:
             db.executescript(f"PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY; {SCHEMA}")
         db.executescript(
             "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0; PRAGMA recursive_triggers = ON;"
-            "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -8192; PRAGMA secure_delete = FAST"
+            "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -8192; PRAGMA secure_delete = FAST;"
+            f"BEGIN; {CHECKSUMS} COMMIT"
         )
 
     @contextmanager
@@ -158,20 +196,21 @@ class HistoryFile:
         self.close()
         if isinstance(error, Unusable):
             return str(error)
+        self._stop_salvage()  # Its last step was rolled back, so it must start again.
         if code == sqlite3.SQLITE_FULL:
             self.erase()
             return f"the disk is full, so {FILE} was deleted"
         is_invalid = isinstance(error, _INVALID_VALUE)
         if not (is_invalid or code in _DAMAGE_CODES or any(text in str(error) for text in _DAMAGE_TEXTS)):
             return f"{FILE} cannot be used: {error}"
-        if self.is_sole_copy:
-            with suppress(OSError):
-                (self._directory / FILE).replace(self._directory / CORRUPT_FILE)
+        with suppress(OSError):
+            (self._directory / FILE).replace(self._directory / SALVAGE_FILE)
         self._delete(FILE, WAL_FILE)
-        return f"{FILE} is damaged and was {f'renamed to {CORRUPT_FILE}' if self.is_sole_copy else 'deleted'}: {error}"
+        return f"{FILE} is damaged and will be {f'kept as {CORRUPT_FILE}' if self.is_sole_copy else 'deleted'}: {error}"
 
     def erase(self) -> None:
         self.close()
+        self._stop_salvage()
         self._delete(*FILES)
 
     def _delete(self, *names: str) -> None:

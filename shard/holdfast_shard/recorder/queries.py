@@ -28,7 +28,7 @@ from holdfast_common.protocol.history import (
 )
 from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX
 
-from . import retention
+from . import integrity, retention
 from .coverage import Coverage
 from .retention import FINEST_MS, TIERS
 
@@ -37,7 +37,7 @@ PAGE_RECORDS_MAX: Final = 1000
 
 _POINTS: Final = """
 WITH RECURSIVE times (at) AS (SELECT :since UNION ALL SELECT at + :step FROM times WHERE at + :step < :until)
-SELECT times.at, body FROM times CROSS JOIN points
+SELECT points.* FROM times CROSS JOIN points
 WHERE step = :step AND points.at = times.at AND tenant = :tenant AND created = :created
 """
 
@@ -93,7 +93,7 @@ def _points(
 ) -> Iterator[tuple[int, Point]]:
     if since_ms < until_ms:
         values = {"since": since_ms, "until": until_ms, "step": tier_ms, "tenant": owner[0], "created": owner[1]}
-        yield from ((at_ms, decode_point(body)) for at_ms, body in db.execute(_POINTS, values).fetchall())
+        yield from ((row[3], decode_point(row[-1])) for row in list(integrity.read(db, _POINTS, values)))
 
 
 def find_rates(db: sqlite3.Connection, query: FindRates, now_ms: int) -> list[dict[str, float]]:
@@ -114,16 +114,25 @@ def find_rates(db: sqlite3.Connection, query: FindRates, now_ms: int) -> list[di
 def find_owners(db: sqlite3.Connection, query: FindOwners) -> list[Owner]:
     statement = "SELECT tenant, created FROM tenant_sizes WHERE kind = ? AND (tenant, created) > (?, ?) ORDER BY 1, 2"
     limit = min(query.limit, PAGE_RECORDS_MAX)
-    rows = (db.execute(f"{statement} LIMIT ?", (kind, *query.after, limit)) for kind in set(query.kinds))
-    return sorted({owner for each in rows for owner in each})[:limit]
+    found: set[Owner] = set()
+    for kind in set(query.kinds):
+        owners = db.execute(f"{statement} LIMIT ?", (kind, *query.after, limit)).fetchall()
+        integrity.check_owners(db, kind, query.after, owners, limit)
+        found.update(owners)
+    return sorted(found)[:limit]
 
 
 def find_records(db: sqlite3.Connection, query: FindRecords) -> RecordPage:
+    for kind in integrity.BILLED_KINDS.intersection(query.kinds):
+        if query.owner is not None:
+            integrity.check_owner(db, kind, query.owner)
+        if query.key:
+            integrity.check_key(db, query.key)
     statement, values = _select_records(query)
     found: list[FoundRecord] = []
     size = 0
-    with closing(db.execute(statement, values)) as rows:
-        for at_ms, writer, change, kind, tenant, created, name, key, body in rows:
+    with closing(integrity.read(db, statement, values)) as rows:
+        for writer, change, kind, at_ms, tenant, created, name, key, body in rows:
             if len(found) >= min(query.limit, PAGE_RECORDS_MAX) or size >= PAGE_BYTES:
                 return RecordPage(found, True)
             found.append(FoundRecord(Record(kind, tenant, at_ms, body, name, key), created, (at_ms, writer, change)))
@@ -148,7 +157,6 @@ def _select_records(query: FindRecords) -> tuple[str, dict[str, object]]:
         conditions.append(f"(at, writer, change) {'>' if query.oldest_first else '<'} (:at, :writer, :change)")
         values |= zip(("at", "writer", "change"), query.after, strict=True)
     table = "records INDEXED BY records_by_key" if query.key else "records"
-    select = f"SELECT at, writer, change, kind, tenant, created, name, key, body FROM {table}"
-    parts = (f"{select} WHERE kind = {kind:d} AND {' AND '.join(conditions)}" for kind in set(query.kinds))
+    parts = (f"SELECT * FROM {table} WHERE kind = {kind:d} AND {' AND '.join(conditions)}" for kind in set(query.kinds))
     order = "ASC" if query.oldest_first else "DESC"
-    return f"{' UNION ALL '.join(parts)} ORDER BY 1 {order}, 2 {order}, 3 {order}", values
+    return f"{' UNION ALL '.join(parts)} ORDER BY at {order}, writer {order}, change {order}", values

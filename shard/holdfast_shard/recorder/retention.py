@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 
 from holdfast_common.protocol.history import Owner, RecordKind, decode_span
 
+from . import integrity
+
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 
 TIERS: Final = {10_000: HOUR_MS + 5 * MINUTE_MS, 5 * MINUTE_MS: 2 * DAY_MS + HOUR_MS, HOUR_MS: 14 * DAY_MS + HOUR_MS}
@@ -65,8 +67,8 @@ def _confirmed_ms(db: sqlite3.Connection, now_ms: int) -> int:
     A clock that is ahead leaves such a period, also across a restart. It deletes nothing until it has lasted for a day.
     """
     since_ms, routers = now_ms - DAY_MS, "FROM spans WHERE source LIKE 'router %' AND until"
-    query = f"SELECT body {routers} >= coalesce((SELECT until {routers} < ? ORDER BY until DESC LIMIT 1), 0)"
-    spans = (decode_span(body) for (body,) in db.execute(query, (since_ms,)).fetchall())
+    query = f"SELECT * {routers} >= coalesce((SELECT until {routers} < ? ORDER BY until DESC LIMIT 1), 0)"
+    spans = (decode_span(body) for *_, body in integrity.read(db, query, (since_ms,)))
     periods = sorted((span.from_ms, span.to_ms) for span in spans if span.from_ms < now_ms)
     missing_ms, reached_ms = 0, periods[0][0] if periods else now_ms
     for from_ms, to_ms in [*periods, (now_ms, now_ms)]:
@@ -92,7 +94,8 @@ def evict(db: sqlite3.Connection, limit_bytes: int, *, is_full: bool) -> bool:
     """
     rows = 0
     while rows < ROWS_PER_STEP:
-        sizes = bytes_by_kind(db)
+        if not (sizes := bytes_by_kind(db)):
+            raise integrity.Damaged("the sizes of the rows are missing")
         fill, kind = max((size / RETENTIONS.get(kind, _UNKNOWN).share, kind) for kind, size in sizes.items())
         if fill <= limit_bytes and (rows or not is_full):
             break
@@ -102,6 +105,8 @@ def evict(db: sqlite3.Connection, limit_bytes: int, *, is_full: bool) -> bool:
         rows += evicted
         if is_full and fill <= limit_bytes:
             limit_bytes = int(0.99 * fill)
+    if rows:
+        integrity.check_sizes(db)
     return rows > 0
 
 

@@ -12,7 +12,7 @@ PAGE_BYTES: Final = 8192
 """A page holds a point with all its contended names, which would otherwise need an overflow page."""
 
 _POINT_BYTES: Final = "(100 + length({0}.body))"
-_RECORD_BYTES: Final = "(150 + length({0}.body) + length({0}.name) + 2 * length({0}.key))"
+RECORD_BYTES: Final = "(150 + length({0}.body) + length({0}.name) + 2 * length({0}.key))"
 """The size for which a row counts, including its index entries."""
 
 SCHEMA: Final = f"""
@@ -60,14 +60,14 @@ CREATE TRIGGER point_removed AFTER DELETE ON points BEGIN
     UPDATE kind_sizes SET bytes = bytes - {_POINT_BYTES.format("old")} WHERE kind = 0;
 END;
 CREATE TRIGGER record_added AFTER INSERT ON records BEGIN
-    INSERT INTO kind_sizes VALUES (new.kind, {_RECORD_BYTES.format("new")})
+    INSERT INTO kind_sizes VALUES (new.kind, {RECORD_BYTES.format("new")})
         ON CONFLICT (kind) DO UPDATE SET bytes = bytes + excluded.bytes;
-    INSERT INTO tenant_sizes VALUES (new.kind, new.tenant, new.created, {_RECORD_BYTES.format("new")})
+    INSERT INTO tenant_sizes VALUES (new.kind, new.tenant, new.created, {RECORD_BYTES.format("new")})
         ON CONFLICT (kind, tenant, created) DO UPDATE SET bytes = bytes + excluded.bytes;
 END;
 CREATE TRIGGER record_removed AFTER DELETE ON records BEGIN
-    UPDATE kind_sizes SET bytes = bytes - {_RECORD_BYTES.format("old")} WHERE kind = old.kind;
-    UPDATE tenant_sizes SET bytes = bytes - {_RECORD_BYTES.format("old")}
+    UPDATE kind_sizes SET bytes = bytes - {RECORD_BYTES.format("old")} WHERE kind = old.kind;
+    UPDATE tenant_sizes SET bytes = bytes - {RECORD_BYTES.format("old")}
         WHERE kind = old.kind AND tenant = old.tenant AND created = old.created;
     DELETE FROM tenant_sizes WHERE kind = old.kind AND tenant = old.tenant AND created = old.created AND bytes = 0;
 END;
@@ -83,3 +83,17 @@ INSERTS: Final = {
 }
 """The statement that stores a row in each table that recorders copy. A row starts with its writer and change number,
 and ends with its body. Records never change, but one may be copied twice."""
+
+CHECKSUMS: Final = """
+CREATE TABLE IF NOT EXISTS checksums (
+    writer INTEGER, change INTEGER, crc INTEGER, key TEXT, PRIMARY KEY (writer, change, crc)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS checksums_by_key ON checksums (key) WHERE key != '';
+""" + "".join(
+    f"""CREATE TRIGGER IF NOT EXISTS {table}_checksum_removed AFTER DELETE ON {table} BEGIN
+    DELETE FROM checksums WHERE writer = old.writer AND change = old.change;
+END;"""
+    for table in INSERTS
+)
+"""An addition to format 1, which 0.8.0 and earlier ignore. They still run the triggers, so no checksum outlives its
+row. ``key`` repeats the key of a usage reading."""

@@ -14,6 +14,7 @@ from holdfast_common.protocol.limits import HISTORY_QUERY_S, HISTORY_RESPONSE_S
 
 from . import copies, queries, retention
 from .file import HistoryFile, Unusable
+from .integrity import BILLED_KINDS
 
 BUFFER_BYTES: Final = 2 << 20
 """The size of the reports that may wait for the next tick. Writing a round's reports together changes each row once."""
@@ -34,7 +35,6 @@ class Recorder:
         self._file = file
         self._writes: list[history.Write] = []
         self._buffered_bytes = 0
-        self._now_ms = 0
         self._is_retired = False
         self._early_records = 0
         self._paid_until_s: dict[int, float] = {}
@@ -43,7 +43,7 @@ class Recorder:
 
     def handle(self, body: bytes, now_ms: int, replicas: int, waited_s: float = 0) -> bytes:
         """Execute a request or a tick (see ``REQUEST_HEADER``), and return the encoded reply."""
-        self._now_ms, self._is_retired, self._file.is_sole_copy = now_ms, not replicas, replicas <= 1
+        self._file.now_ms, self._is_retired, self._file.is_sole_copy = now_ms, not replicas, replicas <= 1
         try:
             if not body:
                 self._flush()
@@ -99,7 +99,7 @@ class Recorder:
         if writes:
             with self._file.use() as writer:
                 writer.write(writes)
-                retention.expire(writer.db, self._now_ms)
+                retention.expire(writer.db, self._file.now_ms)
             self._maintain()
 
     def _change(self, request: history.Import | history.ImportRecords | history.Prune) -> None:
@@ -107,7 +107,7 @@ class Recorder:
             copy = copies.parse_copy(request.rows)
             with self._file.use() as writer:
                 copies.store(writer.db, copy)
-                retention.expire(writer.db, self._now_ms)
+                retention.expire(writer.db, self._file.now_ms)
         elif isinstance(request, history.ImportRecords):
             rows = copies.decode_records(request.rows)
             with self._file.use() as writer:
@@ -142,6 +142,9 @@ class Recorder:
             return failure(Failure.THROTTLED, "this tenant's queries of the history take too much time: send fewer")
         try:
             with self._file.use() as writer:
+                kinds = query.kinds if isinstance(query, history.FindRecords | history.FindOwners) else ()
+                if self._file.is_refilling and BILLED_KINDS.intersection(kinds):
+                    return failure(Failure.REJECTED, "the file was damaged, and may still lack usage readings")
                 return success(self._find(writer.db, query, started_s + limit_s))
         except TimeoutError:
             return failure(Failure.THROTTLED, f"the query took more than {limit_s:g} s: choose a shorter range")
@@ -152,9 +155,9 @@ class Recorder:
         db.set_progress_handler(lambda: time.process_time() > deadline_s, INSTRUCTIONS_PER_CHECK)
         try:
             if isinstance(query, history.FindPoints):
-                return queries.find_points(db, query, self._now_ms)
+                return queries.find_points(db, query, self._file.now_ms)
             if isinstance(query, history.FindRates):
-                return queries.find_rates(db, query, self._now_ms)
+                return queries.find_rates(db, query, self._file.now_ms)
             if isinstance(query, history.FindOwners):
                 return queries.find_owners(db, query)
             return queries.find_records(db, query)

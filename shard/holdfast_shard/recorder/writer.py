@@ -25,8 +25,8 @@ from holdfast_common.protocol.history import (
     decode_span,
 )
 
+from . import integrity
 from .retention import FINEST_MS, TIERS
-from .schema import INSERTS
 
 ROUNDS_KEPT: Final = 6
 """The number of rounds for which a writer still expects the reports of further servers."""
@@ -79,7 +79,7 @@ class Writer:
 
     def _insert(self, table: str, *values: object) -> None:
         self._change += 1
-        self.db.execute(INSERTS[table], (self._id, self._change, *values))
+        integrity.insert(self.db, table, (self._id, self._change, *values))
 
     def _add_records(self, records: list[Record], created_ms: dict[int, int]) -> None:
         for each in records:
@@ -89,8 +89,8 @@ class Writer:
 
     def _extend_span(self, span: Span) -> None:
         """Append a report to the span that ends with the previous one, or else start a span."""
-        query = "SELECT body FROM spans WHERE source = ? AND started = ? AND writer = ? ORDER BY first DESC LIMIT 1"
-        for (body,) in self.db.execute(query, (span.source, span.started_ms, self._id)).fetchall():
+        query = "SELECT * FROM spans WHERE source = ? AND started = ? AND writer = ? ORDER BY first DESC LIMIT 1"
+        for *_, body in integrity.read(self.db, query, (span.source, span.started_ms, self._id)):
             before = decode_span(body)
             if (before.last + 1, before.to_ms, before.silent) == (span.first, span.from_ms, span.silent):
                 span = replace(span, first=before.first, from_ms=before.from_ms)
@@ -118,9 +118,9 @@ class Writer:
         return sums
 
     def _add_point(self, step_ms: int, at_ms: int, owner: Owner, point: Point) -> None:
-        query = "SELECT body FROM points WHERE step = ? AND at = ? AND tenant = ? AND created = ? AND writer = ?"
-        if row := self.db.execute(query, (step_ms, at_ms, *owner, self._id)).fetchone():
-            total = decode_point(row[0])
+        query = "SELECT * FROM points WHERE step = ? AND at = ? AND tenant = ? AND created = ? AND writer = ?"
+        for *_, body in integrity.read(self.db, query, (step_ms, at_ms, *owner, self._id)):
+            total = decode_point(body)
             total.add(point)
             point = total
         self._insert("points", step_ms, at_ms, *owner, encode(point))
