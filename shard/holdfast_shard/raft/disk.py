@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
 from holdfast_common.protocol._durable import full_sync
 
-from .append_file import RealAppendFile
+from .append_file import RealAppendFile, note_sync
 from .disk_errors import DirectoryInUse, DiskError, fail
 
 TEMPORARY_SUFFIX: Final = ".tmp"
@@ -225,10 +226,12 @@ class RealDisk:
             fail(error, "remove", self._path / name)
 
     def sync_directory(self) -> None:
+        started_at = time.monotonic()
         try:
             full_sync(self._fd)
         except OSError as error:
             fail(error, "sync", self._path)
+        note_sync(self._path, started_at)
 
     def lock(self) -> None:
         """Lock the directory until `close` is called or the process exits. Calling this again has no effect.
