@@ -125,6 +125,16 @@ CASES = [
     ("TenantsPaused", 0, 60, {"holdfast_memory_paused_tenants": gauge(0, 1)}),
     ("TargetDown", 120, 0, {'up{job="holdfast-node"}': gauge(1, 0), 'up{job="other"}': gauge(0, 0)}),
     ("ProcessDown", 120, 0, {f'holdfast_process_up{{process="{each}"}}': gauge(1, each - 1) for each in (1, 2)}),
+    (
+        "ProcessRestarting",
+        60,
+        540,
+        {
+            f'process_start_time_seconds{{{NODE},instance="crashing"}}': counter(0, STEP_S),
+            f'process_start_time_seconds{{{NODE},instance="restarted twice"}}': "0x19 600x3 720x55",
+            'process_start_time_seconds{job="other"}': counter(0, STEP_S),
+        },
+    ),
     ("RouterNotAdmitting", 30, 0, {"holdfast_meta_fresh": gauge(1, 0)}),
     ("AgentDisconnected", 120, 0, {"holdfast_agent_upstream_connected": gauge(1, 0)}),
     ("RedisUnreachable", 180, 0, {"holdfast_redis_shared": gauge(1, 0)}),

@@ -198,6 +198,14 @@ spec:
             summary: Process {{ $labels.process }} of {{ $labels.instance }} is down or does not respond.
             runbook: docs/operations/runbooks.md#holdfastprocessdown
 
+        - alert: HoldfastProcessRestarting
+          expr: changes(process_start_time_seconds{job=~"holdfast-(node|router|agent)"}[10m]) > 2
+          labels: {severity: warning}
+          annotations:
+            summary: >-
+              {{ $labels.instance }}{{ with $labels.process }}#{{ . }}{{ end }} has restarted {{ $value }} times in 10 minutes.
+            runbook: docs/operations/runbooks.md#holdfastprocessrestarting
+
         - alert: HoldfastRouterNotAdmitting
           expr: holdfast_meta_fresh == 0
           for: 30s
