@@ -36,6 +36,7 @@ from holdfast_common.servers.formation import (
     FormationFile,
     check_unique,
     decode_formation,
+    raise_if_temporary,
     unreadable_error,
 )
 
@@ -277,6 +278,7 @@ def _load_formation(read: Callable[[], bytes], path: str) -> Formation:
     try:
         raw = read()
     except (OSError, DiskError) as error:
+        raise_if_temporary(error, path)
         raise unreadable_error(path, _error_text(error)) from None
     version = None
     with suppress(*DECODE_ERRORS):  # decode_formation reports these errors below
@@ -326,6 +328,7 @@ def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDi
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"disk full: cannot create {directory}; free space on that volume") from None
+        raise_if_temporary(error, directory)
         links = (path for path in (directory, *directory.parents) if os.path.islink(path) and not os.path.exists(path))
         link = next(links, None)
         reason = error.strerror if link is None else f"{link} is a link to {link.readlink()}, which does not exist"
@@ -359,6 +362,7 @@ def open_directory(directory: Path) -> RealDisk:
             return RealDisk(directory)
         reason = "it is not a directory" if directory.exists() else "it does not exist"
     except (OSError, DiskError) as error:
+        raise_if_temporary(error, directory)
         reason = _error_text(error)
     raise FormationError(
         f"cannot use data directory {directory}: {reason}; form a cluster first (holdfast node form) or use --join"
@@ -390,6 +394,7 @@ def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
     try:
         identity = disk.read(IDENTITY_FILE).decode().strip()
     except (OSError, DiskError, UnicodeDecodeError) as error:
+        raise_if_temporary(error, f"{disk.place}/{IDENTITY_FILE}")
         reason = "it is not valid UTF-8" if isinstance(error, UnicodeDecodeError) else _error_text(error)
         raise FormationError(
             f"cannot read {disk.place}/{IDENTITY_FILE}: {reason}. The directory may have lost other files "
@@ -414,6 +419,7 @@ def _read_joined_record(disk: Disk) -> NodeRecord:
         record = msgspec.json.decode(disk.read(JOINED_FILE), type=NodeRecord)
         split_address(record.address)
     except (OSError, DiskError, ValueError, *DECODE_ERRORS) as error:
+        raise_if_temporary(error, f"{disk.place}/{JOINED_FILE}")
         raise FormationError(
             f"cannot read {disk.place}/{JOINED_FILE}: {_error_text(error)}. Replace the node "
             "(docs/operations/recovery.md)"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, TypeVar
@@ -19,10 +20,24 @@ MOVE_ADVICE: Final = (
     "move each data directory to its host and delete the original: a copy that is started again after a disk is lost "
     "can give a lock two holders"
 )
+_TEMPORARY_ERRNOS: Final = frozenset(
+    {errno.EIO, errno.ENXIO, errno.ENODEV, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.ENOMEM, errno.ENFILE}
+)
 
 
 class FormationError(Exception):
     """A formation file or data directory is unusable. The message says how to fix it."""
+
+
+class ReadFailed(FormationError):
+    """The disk or the machine has failed. The file may be intact, so a restart may help."""
+
+
+def raise_if_temporary(error: Exception, path: object) -> None:
+    """Raise :class:`ReadFailed` if the error or its cause says nothing about the contents of ``path``."""
+    cause = error.__cause__ or error
+    if isinstance(cause, OSError) and cause.errno in _TEMPORARY_ERRNOS:
+        raise ReadFailed(f"cannot access {path}: {cause.strerror}; check the disk and the kernel's log") from None
 
 
 class _Named(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,6 +94,7 @@ def read_formation(path: Path) -> FormationFile:
     try:
         raw = path.read_bytes()
     except OSError as error:
+        raise_if_temporary(error, path)
         raise unreadable_error(str(path), error.strerror or str(error)) from None
     return decode_formation(raw, str(path), FormationFile)
 

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from holdfast_common.servers import _systemd
-from holdfast_common.servers._systemd import CLUSTER_DOWN_CHECKS, report_start
+from holdfast_common.servers._systemd import CLUSTER_DOWN_CHECKS, INCOMPLETE_CHECKS, report_start
 
 NOT_READY, RUNNING = "STATUS=Not ready: behind", "READY=1\nSTATUS=Running"
 
@@ -34,6 +34,18 @@ async def test_start_ends_when_the_server_is_ready_or_the_cluster_stays_down(man
     checks = list(down)
     await report_start(lambda: asyncio.sleep(0, "behind" if checks else ""), checks.pop)
     assert [manager.recv(4096).decode() for _ in messages] == messages
+
+
+async def test_start_that_has_ended_does_not_fail_when_a_process_gives_up(manager):
+    checks, failures = [False] * INCOMPLETE_CHECKS + [True] * CLUSTER_DOWN_CHECKS, []
+    await report_start(
+        lambda: asyncio.sleep(0, "behind" if checks else ""),
+        checks.pop,
+        is_incomplete=lambda: not any(checks),
+        fail_start=failures.append,
+    )
+    assert not failures
+    assert [manager.recv(4096) for _ in range(4)][-1] == b"READY=1\nSTATUS=Incomplete: behind"
 
 
 async def test_closed_socket_causes_only_a_warning(manager, caplog):

@@ -10,6 +10,7 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from holdfast_common.servers._systemd import report_start
@@ -27,6 +28,7 @@ RESTART_S: Final = 1.0
 STOP_S: Final = 25.0
 """The time that the children get to stop, which is less than Kubernetes gives the parent by default."""
 EXIT_DATA: Final = 3
+EXIT_INCOMPLETE: Final = 6
 FINAL_EXIT_CODES: Final = (2, EXIT_DATA, EXIT_REMOVED)
 """The codes for invalid settings, unusable data and removal, which a restart cannot fix."""
 
@@ -147,8 +149,11 @@ class Parent:
         self.hangup = asyncio.Event()
         """The event that SIGHUP sets, for the parent's own certificates."""
 
-    async def run(self) -> int:
-        """Run the children until SIGTERM or SIGINT, or until none can start. Return the service's exit code."""
+    async def run(self, *, needs_all: bool = False) -> int:
+        """Run the children until SIGTERM or SIGINT, or until none can start. Return the service's exit code.
+
+        With ``needs_all``, a start for which systemd waits ends with ``EXIT_INCOMPLETE`` if a child stays down.
+        """
         loop = asyncio.get_running_loop()
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._stopping.set)
@@ -156,7 +161,10 @@ class Parent:
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self._supervise(child)) for child in self._children]
-            report = group.create_task(report_start(self.why_unready, self._is_cluster_down, self.why_not_voting))
+            fail = partial(self._end, EXIT_INCOMPLETE) if needs_all else None
+            report = group.create_task(
+                report_start(self.why_unready, self._is_cluster_down, self.why_not_voting, self._is_incomplete, fail)
+            )
             await self._stopping.wait()
             report.cancel()
             for signum in (signal.SIGTERM, signal.SIGKILL):
@@ -164,6 +172,11 @@ class Parent:
                     child.send_signal(signum)
                 await asyncio.wait(tasks, timeout=STOP_S)
         return self._exit_code
+
+    def _end(self, code: int, reason: str) -> None:
+        log.critical("the server ends", extra={"why": reason, "exit_code": code})
+        self._exit_code = code
+        self._stopping.set()
 
     def _forward_hangup(self) -> None:
         self.hangup.set()
@@ -189,9 +202,7 @@ class Parent:
             if self._stopping.is_set():
                 return
             if all(each.failure for each in self._children):
-                self._exit_code = next((each.failure for each in self._members), EXIT_DATA)
-                log.critical("the server ends", extra={"why": "no process can start", "exit_code": self._exit_code})
-                self._stopping.set()
+                self._end(next((each.failure for each in self._members), EXIT_DATA), "no process can start")
             elif child.failure == EXIT_REMOVED:
                 log.warning("a process has been removed from the cluster", extra={"child": child.number})
                 return
@@ -219,6 +230,9 @@ class Parent:
 
     def _is_cluster_down(self) -> bool:
         return all(child.has_done_its_part() for child in self._members)
+
+    def _is_incomplete(self) -> bool:
+        return any(child.failure in FINAL_EXIT_CODES for child in self._members)
 
     async def scrape(self, accept: str, zero_period_s: float = 0.0) -> tuple[str, bytes]:
         """Return the media type and the body of one page with the metrics of all children."""
