@@ -6,6 +6,7 @@ import os
 import signal
 import time
 
+import psutil
 import pytest
 
 from tests.support.optional import needs
@@ -40,7 +41,7 @@ def test_alerts_fire_when_quorum_is_lost(cluster: WatchedCluster) -> None:
     eventually(lambda: cluster.get(f"{cluster.http_url}/readyz?whole=1").is_error)
 
 
-def test_router_service_is_one_target_and_alert_names_its_hung_process(cluster: WatchedCluster) -> None:
+def test_router_service_is_one_target_and_alerts_name_its_hung_or_crashing_process(cluster: WatchedCluster) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cluster.router, "arguments", [*cluster.router.arguments, "--processes=2"])
         cluster.restart_router()
@@ -55,6 +56,12 @@ def test_router_service_is_one_target_and_alert_names_its_hung_process(cluster: 
         os.kill(pid, signal.SIGSTOP)
         cluster.fires("HoldfastProcessDown", process=2)
         os.kill(pid, signal.SIGKILL)
+    started = 'process_start_time_seconds{process="2"}'
+    while not cluster.firing("HoldfastProcessRestarting", process=2):
+        last_start = wait_until(lambda: cluster.query(started), "a scrape", PATIENCE_S)[0]["value"][1]
+        max(psutil.Process(cluster.router.pid).children(), key=psutil.Process.create_time).kill()
+        eventually(lambda last_start=last_start: not cluster.query(f"{started} > {last_start}"))
+    assert not cluster.firing("HoldfastProcessRestarting", process=1)
     cluster.router.signal(signal.SIGTERM)
     assert cluster.router.wait(time.monotonic() + PATIENCE_S) == 0
     cluster.restart_router()
