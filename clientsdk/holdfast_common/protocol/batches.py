@@ -71,9 +71,14 @@ def recall_request(locks: list[tuple[int, int, str]]) -> bytes:
     return encode([Stamped(tenant=0, slots=slots, batch=batch)])
 
 
-def pause_request(tenants: list[int]) -> bytes:
+def pause_request(tenants: list[int], restrictions: list[int] | None = None) -> bytes:
     """Build the group request that pauses tenants for the rest of its log entry."""
-    return _request_without_slots(build_batch(Kind.PAUSE, count=len(tenants), tokens=tenants))
+    return _request_without_slots(build_batch(Kind.PAUSE, count=len(tenants), leases=restrictions, tokens=tenants))
+
+
+def restriction_of(batch: OperationBatch, index: int) -> int:
+    """Return the ``Restriction`` of a PAUSE."""
+    return batch.leases[index]
 
 
 def tenants_of(batch: OperationBatch) -> list[int]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol
 
-from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, decoder, encode
+from holdfast_common.protocol import limits
+from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, Restriction, decoder, encode
 from holdfast_common.protocol.levels import (
     CLIENTS_PER_SECOND_BITS,
     DELEGATING_LEVEL,
@@ -75,8 +76,10 @@ class ClientTable:
         """The tenants whose usage or quota share may have changed. Not replicated."""
         self.handover_limits: dict[int, int] = {}
         """The held locks of each tenant that exceeded its share when it began to release some in the current entry."""
-        self.paused: set[int] = set()
-        """The tenants that must not grow during the current entry, because a node is short of memory."""
+        self.paused: dict[int, int] = {}
+        """The tenants that must not grow during the current entry, each with its ``Restriction``."""
+        self.restriction = 0
+        """The ``Restriction`` of the batch that is being applied."""
 
     # Tenants.
 
@@ -188,6 +191,10 @@ class ClientTable:
             return None
         return part
 
+    def rejects_burst(self, client: Client, seq: int) -> bool:
+        """Return whether the restriction of the current batch leaves no room for this acquire, claim or mark."""
+        return self.restriction >= Restriction.BURSTS and seq >= client.watermark + limits.PAUSED_RECORDS_MAX
+
     def register(self, tenant: Tenant) -> Client:
         tenant.last_client += 1
         return self.add_client(tenant, tenant.last_client)
@@ -202,6 +209,7 @@ class ClientTable:
         tenant = client.tenant.number
         self.clients[bucket_of(tenant, client.number)][(tenant, client.number)] = client
         client.tenant.client_count += 1
+        client.count_records()
         client.tenant.timers.add(client, client.timer_key()[0])
 
     def forget_client(self, client: Client) -> None:
@@ -210,6 +218,7 @@ class ClientTable:
         tenant = client.tenant.number
         del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
         client.tenant.client_count -= 1
+        client.tenant.record_bytes -= client.record_bytes
         client.tenant.registration_floor_ms = max(client.tenant.registration_floor_ms, client.registration_ms)
         if not client.tenant.client_count:
             # Only imported records can remain, because a client is retained at least as long as its request ids.
