@@ -9,10 +9,14 @@ import pytest
 
 import holdfast
 from holdfast_common.protocol import limits
+from holdfast_common.protocol.levels import NEWEST
 from holdfast_shard.node.memory.guard import MemoryGuard
+from holdfast_shard.node.serving import pauses
 from holdfast_shard.raft import replication
+from tests.simulation.kinds import make_plan
 from tests.simulation.plan import Client, Fault, Plan, Shortage, Step
 from tests.simulation.run import run
+from tests.simulation.shortages import with_shortages
 from tests.simulation.workload import SdkWorker
 
 _HOLDER = Client(True, ((Step("hold", "kept", ttl=3.0, hold=10.0),),))
@@ -45,6 +49,14 @@ def test_rejected_client_learns_why_and_registers_at_a_slow_pace(monkeypatch: py
     assert verdict.violation == ""
     assert ["short of memory" in error for error in errors] == [True]
     assert 0 < verdict.counts["state: tenant paused"] < 50
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_restrictions_keep_the_guarantees_under_random_faults(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(pauses, "RESTRICTION_BYTES", (-(1 << 20), 0))
+    monkeypatch.setattr(limits, "PAUSED_RECORDS_MAX", 1)
+    assert run(with_shortages(replace(make_plan(seed, "locks"), level=NEWEST))).violation == ""
 
 
 @pytest.mark.long

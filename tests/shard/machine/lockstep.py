@@ -117,7 +117,7 @@ class World:
         self.callers: list[Caller] = []
         self.sent: list[Stamped] = []
         self.pending: list[Stamped] = []
-        self.paused: tuple[int, ...] = ()
+        self.pause = Pause()
         self.tokens: dict[tuple[int, str], list[int]] = {}
         self.copy: Copy | None = None
         self.exports: list[ImportSlots] = []
@@ -155,7 +155,7 @@ class World:
             case Delete():
                 self._tell(QuotaShare(step.tenant, DELETED_VERSION, 0, 0, 0, 0, 0, 0))
             case Pause():
-                self.paused = step.tenants
+                self.pause = step
             case Join():
                 self._join(step)
             case Stray():
@@ -342,8 +342,8 @@ class World:
     def _close(self) -> None:
         """Apply the pending batches as one entry, with two batches per group request."""
         frames = [self.pending[at : at + 2] for at in range(0, len(self.pending), 2)]
-        if self.paused and frames:
-            frames.insert(0, decode_group_request(pause_request(list(self.paused))))
+        if (tenants := list(self.pause.tenants)) and frames:
+            frames.insert(0, decode_group_request(pause_request(tenants, [self.pause.restriction] * len(tenants))))
         self.pending = []
         control = None
         if self.reference.level >= 2 and self.stamped < self.term:

@@ -72,7 +72,8 @@ class Book:
         self.allotted: dict[int, Allotted] = {}
         self.held_before: dict[int, int] = {}
         """Each tenant's held locks when this entry began, or when the entry last changed its share."""
-        self.paused: set[int] = set()
+        self.paused: dict[int, int] = {}
+        self.restriction = 0
         """The tenants that a PAUSE of this entry has named."""
         self.gone: dict[int, int] = {}
         """For each deleted tenant, the time of its deletion or of the last check for remaining rows."""

@@ -94,6 +94,7 @@ class Pause:
     """Begin each entry from now on with a PAUSE for these tenants."""
 
     tenants: tuple[int, ...] = ()
+    restriction: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -172,6 +172,12 @@ def pauses_trace(rng: Random, length: int) -> list[Step]:
     return steps
 
 
+def restrictions_trace(rng: Random, length: int) -> list[Step]:
+    """Return a trace whose pauses have restrictions."""
+    steps = pauses_trace(rng, length)
+    return [replace(step, restriction=rng.randint(1, 3)) if isinstance(step, Pause) else step for step in steps]
+
+
 def _key_write(rng: Random, near: Do, ttls: list[int]) -> Do:
     values, types = [b"v", b"value"], [KeyType.STRING, KeyType.STRING, KeyType.SORTED_SET]
     kind, request = rng.choice([Kind.CREATE, Kind.UPDATE]), b""

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -19,6 +20,7 @@ import redis.asyncio
 
 import holdfast
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.core.write_channel import WriteChannel
 from holdfast.errors import QuotaExceeded, Throttled, Unavailable
 from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
@@ -244,3 +246,77 @@ async def test_nodes_with_256_mib_outlive_a_tenant_that_leaks_locks_and_then_off
             await leak_until_paused(lambda: leak_lock(client), locks)
             check_nodes(f"removed the offers, paused at {len(locks)} locks")
             assert len(locks) > 0.75 * first_size
+
+
+async def run_job(cluster: LocalCluster, names: list[str], wait: float) -> Counter[str]:
+    """Request busy locks with a new client, and count the errors."""
+    async with holdfast.connect(cluster.url, cluster.api_key, timeout=20) as job:
+        errors = await asyncio.gather(*(job.lock(name, wait=wait).acquire() for name in names), return_exceptions=True)
+    return Counter(each.which if isinstance(each, QuotaExceeded) else type(each).__name__ for each in errors)
+
+
+async def send_idempotency_keys(cluster: LocalCluster, count: int) -> Counter[int]:
+    """Acquire and release locks over HTTP, each with a new key, and count the statuses of the acquires."""
+    statuses: Counter[int] = Counter()
+    headers = {"authorization": f"Bearer {cluster.api_key}"}
+    async with httpx.AsyncClient(base_url=cluster.http_url, headers=headers, timeout=30) as http:
+        for _ in range(count):
+            name = f"keyed-{next(NUMBERS):016}"
+            response = await http.post("/v1/acquire", json={"name": name}, headers={"idempotency-key": name})
+            statuses[response.status_code] += 1
+            if response.is_success:
+                await http.post("/v1/release", json={"name": name, "token": response.json()["token"]})
+    return statuses
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+async def test_nodes_with_256_mib_outlive_a_tenant_that_leaves_each_kind_of_state_in_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(WriteChannel, "acknowledge", lambda _: None)  # like a killed program or an older SDK
+    locks: list[holdfast.Lock] = []
+    busy, started_at = [f"busy/{number}" for number in range(500)], time.monotonic()
+
+    async def end_phase(text: str) -> None:
+        """Check the nodes, and release locks until the tenant can grow again."""
+        assert len(cluster.pids) == 4
+        peaks = [resident_mib(cluster, node, "VmHWM") for node in cluster.nodes]
+        print(f"{time.monotonic() - started_at:.0f} s: {text}; {len(locks)} locks; peak resident MiB: {peaks}")
+        assert max(peaks) < cluster.LIMIT_MIB
+        while True:
+            memory = (await asyncio.to_thread(memory_of, cluster)).values()
+            paused = {tenant for each in memory for tenant in list(each.largest)[: each.paused]}
+            assert paused <= {"default"}
+            await release_all([locks.pop() for _ in range(3 * AT_ONCE)])
+            if not paused:
+                return
+
+    async def leak_session() -> holdfast.Session:
+        session = client.session(ttl=86_400, metadata=bytes(1024))
+        await session.lock(long_name("session/")).acquire()
+        return session
+
+    with SmallCluster(shape=Shape(groups=3)) as cluster:
+        async with small_tenant(cluster), holdfast.connect(cluster.url, cluster.api_key, timeout=20) as client:
+            held = [client.lock(name, ttl=86_400) for name in busy]
+            await asyncio.gather(*(lock.acquire() for lock in held))
+            await leak_until_paused(lambda: leak_lock(client), locks)
+            await end_phase("leaked locks")
+
+            for phase, wait in (("tries", 0), ("timeouts", 0.1)):
+                errors: Counter[str] = Counter()
+                while errors["memory"] < 200_000:  # So many stored responses would not fit into the margin.
+                    errors += await run_job(cluster, busy, wait)
+                    assert errors.keys() <= {"memory", "LockTimeout"}
+                assert await run_job(cluster, busy[:1], wait=1) == {"LockTimeout": 1}
+                await end_phase(f"{phase} {dict(errors)}")
+
+            sessions: list[holdfast.Session] = []
+            await leak_until_paused(leak_session, sessions)
+            await end_phase(f"{len(sessions)} sessions")
+
+            statuses = sum(await asyncio.gather(*(send_idempotency_keys(cluster, 1000) for _ in range(16))), Counter())
+            assert statuses.keys() - {429} == {200}
+            await end_phase(f"idempotency keys {dict(statuses)}")
+            assert all(lock.held for lock in [*held, *locks])

@@ -82,7 +82,8 @@ def steps_of(seed: int, level: int) -> list[Any]:
         make = traces.jobs_trace if coordinates else traces.sessions_trace
         drawn = [*make(Random(seed), 80), trace_steps.Rise()]
     if level >= 8 and seed % 5 == 4:
-        drawn = [*traces.pauses_trace(Random(seed), 80), trace_steps.Rise()]
+        make = traces.restrictions_trace if level >= 9 and seed % 2 else traces.pauses_trace
+        drawn = [*make(Random(seed), 80), trace_steps.Rise()]
     steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
     if level >= 6 and seed % 4 == 1:
         steps = [with_hash(step) for step in steps]
