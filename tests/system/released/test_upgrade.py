@@ -21,6 +21,7 @@ from .checkout import (
     RELEASE_0_5,
     RELEASE_0_6,
     RELEASE_0_7,
+    RELEASE_0_8,
     ROOT,
     check_out,
     environment_of,
@@ -28,7 +29,7 @@ from .checkout import (
 from .mixed_cluster import Agent, Servers, Worker
 
 TODAY = dict(os.environ)
-LEVELS = {FIRST_RELEASE: 1, LEVEL_2: 2, RELEASE_0_4: 4, RELEASE_0_5: 5, RELEASE_0_6: 6, RELEASE_0_7: 7}
+LEVELS = {FIRST_RELEASE: 1, LEVEL_2: 2, RELEASE_0_4: 4, RELEASE_0_5: 5, RELEASE_0_6: 6, RELEASE_0_7: 7, RELEASE_0_8: 8}
 OLD_ROUTER_SAYS = {
     FIRST_RELEASE: "this router runs an older release",
     LEVEL_2: "does not know level 2",
@@ -36,6 +37,7 @@ OLD_ROUTER_SAYS = {
     RELEASE_0_5: "does not know level 5",
     RELEASE_0_6: "does not know level 6",
     RELEASE_0_7: "does not know level 7",
+    RELEASE_0_8: "does not know level 8",
 }
 SERVERS = ("node-1", "node-2", "node-3", "router-1", "router-2")
 
@@ -52,7 +54,7 @@ def short_path():
 @pytest.mark.parametrize(
     ("revision", "rolled_back"),
     [
-        pytest.param(RELEASE_0_7, SERVERS[:1], id=f"{RELEASE_0_7}-one-node"),
+        pytest.param(RELEASE_0_8, SERVERS[:1], id=f"{RELEASE_0_8}-one-node"),
         *(pytest.param(revision, SERVERS, id=f"{revision}-all", marks=pytest.mark.soak) for revision in LEVELS),
     ],
 )
