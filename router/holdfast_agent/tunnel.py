@@ -10,7 +10,7 @@ from itertools import count
 from typing import Final, TypeVar, cast
 
 from holdfast._transport.diagnosis import explain_handshake_failure
-from holdfast._transport.dialing import DIAL_S_MAX
+from holdfast._transport.dialing import DIAL_S_MAX, REBALANCE_TURNS
 from holdfast._transport.dns import addresses_of
 from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
@@ -162,6 +162,8 @@ class Routers:
         A client's consecutive turns begin with different routers. So do new tunnels, unless the order is fixed.
         """
         hosts, is_ordered = self._address.hosts, self._address.is_ordered
+        if is_ordered and turn in REBALANCE_TURNS:
+            raise Unavailable("the order of the agent's routers is fixed")
         if not turn and not is_ordered:
             turn = next(self._tunnel_counter)
         host_indexes = _rotated(list(range(len(hosts))), turn)

@@ -130,6 +130,8 @@ class Msg(enum.IntEnum):
     is also a HISTORY. With id 0, a stopping node sends a report to the router that last took its reports."""
     PAUSED = 50
     """Node to a node that supports level 8: ``list[int]``, the tenants for whose growth the sender has no memory."""
+    REBALANCE = 51
+    """Router to an SDK whose HELLO has ``rebalances``, with an empty body: another router has started or returned."""
 
 
 class Role(enum.StrEnum):
@@ -175,6 +177,8 @@ class Hello(Struct, array_like=True):
     """The number of connections that the client has just tried. An agent leads each turn to another router."""
     key_file_tenant: int | None = None
     """The tenant that a process with a key file requires of its agent, 0 for any, or None without a key file."""
+    rebalances: bool = False
+    """Whether the client accepts REBALANCE messages."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "key")
