@@ -12,6 +12,7 @@ from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
 from tests.simulation.machine_plans import draw_machine_plan
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
+from tests.simulation.rebalancing import with_rebalancing
 from tests.simulation.release_plans import with_long_holders
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
@@ -140,4 +141,4 @@ def kind_of(seed: int) -> str:
 def make_plan(seed: int, kind: str = "") -> Plan:
     """Return the plan of a seed. Without a ``kind``, the default mix chooses one."""
     plan = KINDS[kind or kind_of(seed)].draw(seed)
-    return plan if plan.founds else _sometimes(plan, memory=(with_shortages, 0.15))
+    return plan if plan.founds else _sometimes(plan, memory=(with_shortages, 0.15), rebalancing=(with_rebalancing, 0.3))

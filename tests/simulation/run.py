@@ -59,6 +59,7 @@ from tests.simulation.processes import (
     known_by_name,
 )
 from tests.simulation.punctual import punctual_with_redis, punctual_without_sdk
+from tests.simulation.rebalancing import rebalancing
 from tests.simulation.recipes.workload import Recipes
 from tests.simulation.releases import Releases
 from tests.simulation.restores import Disaster, drawn_circumstances
@@ -313,6 +314,7 @@ class Run:
         patches.enter_context(mock.patch("holdfast_common.protocol.limits.FREED_PER_ENTRY_MAX", self.plan.freed_max))
         patches.enter_context(mock.patch("holdfast_common.protocol.limits.STEPS_PER_ENTRY_MAX", self.plan.steps_max))
         patches.enter_context(mock.patch("holdfast_common.protocol.security.api_keys.secrets", _Secrets(self.world)))
+        patches.enter_context(rebalancing(self.world, self.plan.rebalance_s))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
         if self.plan.changes:

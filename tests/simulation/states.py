@@ -178,7 +178,12 @@ KEY_STATES = (
 )
 """The states that the runs with Redis clients must reach."""
 
-SPACED_STATES = ("covered hold kept", "fault survived by a hold", "rolling restart finished")
+SPACED_STATES = (
+    "covered hold kept",
+    "fault survived by a hold",
+    "rolling restart finished",
+    "moved between healthy routers",
+)
 """The states that the runs within the assumptions of guarantee 8 must reach."""
 
 QUOTA_STATES = (

@@ -63,6 +63,13 @@ def test_holders_keep_their_locks_when_a_cut_follows_a_long_one() -> None:
     assert run(load(FOLDER / "cut-follows-long-cut.json")).violation == ""
 
 
+@pytest.mark.long
+def test_holders_keep_their_locks_while_they_move_between_healthy_routers() -> None:
+    holders = [(way, (1, 2, 3)) for way in ("sdk", "sdk-session", "tunnel", "agent")]
+    plan = spaced_plan(1, holders, [ROUTER_FAULTS["zone-cut-off"]], groups=2)
+    _check_all_kept(replace(plan, rebalance_s=2.0), "moved between healthy routers")
+
+
 def test_router_forwards_renewals_to_a_leader_that_it_cannot_reach() -> None:
     _check_all_kept(spaced_plan(1, [("http", (1,))], [LINKS["router-node"]]))
 
