@@ -1,0 +1,118 @@
+"""Clients and the agent's tunnels while the name servers fail or are slow."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from holdfast._transport.url import parse_url
+from holdfast.cluster.status import fetch_status
+from holdfast_agent.tunnel import Routers
+from tests.sdk.service import KEY
+from tests.sdk.test_connections import Relay
+from tests.support.name_server import NameServer
+from tests.support.polling import until
+
+faults = pytest.mark.parametrize("fault", [NameServer.fail, NameServer.hang])
+
+
+@pytest.fixture
+async def dns(monkeypatch):
+    dns = NameServer(monkeypatch)
+    yield dns
+    dns.recover()
+
+
+@pytest.fixture
+def routers(service):
+    with Relay(service, "127.0.0.2") as first, Relay(service, "127.0.0.3", first.port) as second:
+        yield first, second
+
+
+@asynccontextmanager
+async def with_asyncio(url, **options):
+    """Hold a lock, and yield a function that reads it from the service."""
+    async with holdfast.connect(url, KEY, **options) as client, client.lock(url):
+        yield lambda: client.get(url)
+
+
+@asynccontextmanager
+async def with_threads(url, **options):
+    client = await asyncio.to_thread(holdfast.sync.connect, url, KEY, **options)
+    try:
+        lock = await asyncio.to_thread(client.lock(url).acquire)
+        yield lambda: asyncio.to_thread(client.get, lock.name)
+    finally:
+        await asyncio.to_thread(client.close)
+
+
+@asynccontextmanager
+async def with_admin(url, **options):
+    async with holdfast.admin.connect(url, KEY, **options):
+        yield
+
+
+holders = pytest.mark.parametrize("hold", [with_asyncio, with_threads])
+
+
+@faults
+@holders
+@pytest.mark.parametrize("hosts", [[("127.0.0.2", "127.0.0.3")], [("127.0.0.2",), ("127.0.0.3",)]], ids=["one", "two"])
+async def test_holder_reaches_another_router_without_a_name_server(dns, routers, hold, fault, hosts):
+    names = [dns.add(*addresses) for addresses in hosts]
+    async with hold("holdfast://" + ",".join(f"{name}:{routers[0].port}" for name in names)) as read:
+        await until(lambda: set(dns.queries) == set(names))
+        fault(dns)
+        next(router for router in routers if router.connections).close()
+        assert (await read()).holders
+
+
+@holders
+async def test_client_follows_a_name_that_a_slow_lookup_has_moved(dns, routers, hold):
+    name = dns.add("127.0.0.2")
+    async with hold(f"holdfast://{name}:{routers[0].port}") as read:
+        dns.addresses[name] = ["127.0.0.3"]
+        dns.hang()
+        routers[0].close()
+        asyncio.get_running_loop().call_later(0.4, dns.recover)
+        assert (await read()).holders
+
+
+@faults
+async def test_tunnel_reaches_a_router_that_the_agents_client_has_resolved(dns, routers, fault):
+    url = f"holdfast://{dns.add('127.0.0.2')}:{routers[0].port}"
+    async with with_asyncio(url):
+        fault(dns)
+        assert await Routers(parse_url(url), None).reachability_error() == ""
+
+
+@pytest.mark.long
+async def test_first_connections_wait_for_the_second_name_server_and_share_a_lookup(dns, routers):
+    name = dns.add("127.0.0.2")
+
+    async def use(connect):
+        async with connect(f"holdfast://{name}:{routers[0].port}"):
+            pass
+
+    dns.hang()
+    tasks = [asyncio.create_task(use(each)) for each in (with_asyncio, with_threads, with_admin)]
+    done, _ = await asyncio.wait(tasks, timeout=5.5)
+    assert not done
+    assert dns.queries == [name]
+    dns.recover()
+    await asyncio.gather(*tasks)
+
+
+@pytest.mark.parametrize("connect", [with_asyncio, with_threads, with_admin])
+async def test_error_names_the_lookup_that_timed_out(dns, connect):
+    name = dns.add("127.0.0.2")
+    dns.hang()
+    with pytest.raises(holdfast.Unavailable, match=f"DNS lookup of {name} timed out"):
+        fetch_status(f"holdfast://{name}", KEY, timeout_s=0.05)
+    with pytest.raises(holdfast.Unavailable, match=f"DNS lookup of {name} timed out") as raised:
+        async with connect(f"holdfast://{name}", timeout=0.1):
+            pass
+    assert "Redis" not in str(raised.value)
