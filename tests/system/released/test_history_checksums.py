@@ -11,11 +11,10 @@ import pytest
 from tests.shard.recorder.store import Refused, Store, admitted
 from tests.shard.recorder.test_damage import BAKERY, SHOP, bill, fill, flip
 
-from .checkout import check_out, environment_of
+from .checkout import RELEASE_0_8, check_out, environment_of
 
 pytestmark = pytest.mark.long
 
-RELEASE_0_8 = "825c0a0c"
 ROLLBACK = """
 import sys
 from pathlib import Path
