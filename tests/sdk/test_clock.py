@@ -11,6 +11,7 @@ import pytest
 import holdfast
 from holdfast import LockLost
 from holdfast._util import clock
+from holdfast.core.clocks import Clocks
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have other clocks")
@@ -47,3 +48,12 @@ async def test_lease_is_not_relied_on_after_virtual_machine_pause(
             await asyncio.sleep(0.001)
     with pytest.raises(LockLost):
         await left.release()
+
+
+def test_other_threads_see_a_jump_until_it_has_been_handled():
+    wall_ms, seen = 0.0, []
+    clocks = Clocks(lambda: 0.0, lambda: wall_ms)
+    wall_ms = 5000.0
+    clocks.check(lambda jump_ms: seen.append((jump_ms, clocks.has_jumped)))
+    assert seen == [(5000.0, True)]
+    assert not clocks.has_jumped

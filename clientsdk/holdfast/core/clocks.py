@@ -30,11 +30,13 @@ class Clocks:
         # Read the wall clock first: a process that is stopped between the two reads then underestimates the offset.
         return self._wall() - self._clock() > self.wall_offset_ms + JUMP_MS
 
-    def measure_jump(self) -> float:
-        """Return how far the wall clock has jumped since the last check, or 0.
+    def check(self, on_jump: Callable[[float], None]) -> None:
+        """Call ``on_jump`` with the distance if the wall clock has jumped since the last check.
 
-        Call this every few seconds, so that slewing does not add up to a jump.
+        :attr:`has_jumped` stays true until that has returned, so a thread that reads it before a deadline misses no
+        jump. Call this every few seconds, so that slewing does not add up to a jump.
         """
         ahead_ms = max(self._wall() - self._clock(), self._wall() - self._clock())
-        jump_ms, self.wall_offset_ms = ahead_ms - self.wall_offset_ms, ahead_ms
-        return jump_ms if jump_ms > JUMP_MS else 0.0
+        if ahead_ms - self.wall_offset_ms > JUMP_MS:
+            on_jump(ahead_ms - self.wall_offset_ms)
+        self.wall_offset_ms = ahead_ms
