@@ -101,6 +101,15 @@ async def test_child_of_a_fork_in_c_collects_its_client_without_ending_the_paren
     )
 
 
+async def test_child_does_not_use_the_parents_cache(run):
+    await run(
+        "client.get('a', cache=True)",
+        "def sees_its_lock():",
+        "    with holdfast.sync.connect(url, key) as other, other.lock('a'): return client.get('a', cache=True).held",
+        "fork(sees_its_lock)",
+    )
+
+
 async def test_lazy_client_starts_no_thread_until_it_is_used(run):
     await run(
         "socket.getaddrinfo = slow(socket.getaddrinfo)",

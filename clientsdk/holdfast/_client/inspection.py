@@ -39,22 +39,22 @@ async def grant_of(transport: Transport, lock_id: str) -> LockID:
 async def get(transport: Transport, name: str, cache: NegativeCache | None) -> LockInfo:
     """Return the state of a lock. With a ``cache``, the result "not held" may come from there."""
     check_name(name)
-    if cache is not None and await _is_cached(transport, name, cache):
-        return LockInfo(name, 0, 0, (), 0.0, 0)
+    if cache is not None and (info := await _fill_cache(transport, name, cache)):
+        return info
     status, _, detail = await transport.ask(Kind.GET, name)
     if status != Status.OK:
         raise refusal(status, detail, name, None)
     return lock_info(msgspec.convert(detail, LockView))
 
 
-async def _is_cached(transport: Transport, name: str, cache: NegativeCache) -> bool:
+async def _fill_cache(transport: Transport, name: str, cache: NegativeCache) -> LockInfo | None:
     await until_ready(transport)
     transport.core.check_permission(Kind.ACQUIRE, name, None)
     if not cache.is_cached_free(name):
         waiter = transport.waiter()
         cache.request_entry(name, waiter)
         await waiter
-    return cache.is_cached_free(name)
+    return cache.find(name)
 
 
 async def check(transport: Transport, lock: str, token: int | None) -> bool:

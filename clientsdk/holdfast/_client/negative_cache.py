@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from holdfast._client.info import LockInfo
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter, complete, fail
@@ -28,9 +29,18 @@ class NegativeCache:
         self._entries: dict[str, _Entry] = {}
         """The entries by name, including those that the service has not granted yet."""
 
+    def find(self, name: str) -> LockInfo | None:
+        """Return the state of a lock that is cached as free, or None. Any thread may call this without a mutex.
+
+        An entry's hold ends before its release is sent, and in a child process once the fork has been noticed.
+        """
+        entry = self._entries.get(name) if isinstance(name, str) else None
+        if entry is None or entry.hold.in_doubt or entry.hold.until_ms <= self._core.clock():
+            return None
+        return entry.info
+
     def is_cached_free(self, name: str) -> bool:
-        entry = self._entries.get(name)
-        return entry is not None and entry.hold.until_ms > self._core.clock() and not entry.hold.in_doubt
+        return self.find(name) is not None
 
     def request_entry(self, name: str, waiter: Waiter) -> None:
         """Request a cache entry for ``name``. Concurrent callers share one request.
@@ -68,6 +78,7 @@ class _Entry:
     def __init__(self, cache: NegativeCache, core: ClientCore, name: str, waiter: Waiter) -> None:
         self._cache = cache
         self.hold = Hold(core, name, CACHE_TTL_MS_MAX, 0, Options(mode=int(Mode.CACHE)), None, False)
+        self.info = LockInfo(name, 0, 0, (), 0.0, 0)
         self.waiters = [waiter]
         """The callers that wait for the entry. The list is empty once the service has responded."""
 
