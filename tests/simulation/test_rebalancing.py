@@ -107,3 +107,16 @@ def test_client_stays_if_no_other_router_serves_or_its_order_is_fixed(scene: Sce
     scene.cut(cut_off, NODES)
     scene.wait(15.0)
     assert connection in scene.network.halves("client1", "router1")
+
+
+@pytest.mark.usefixtures("restless")
+def test_distant_holder_and_waiter_move() -> None:
+    with distant() as scene:
+        holder, waiter = scene.connect("routers"), scene.connect("routers")
+        lock = scene.hold(holder, ttl=10)
+        scene.process.spawn(waiter.lock("a", ttl=10).acquire(), "waiter")
+        scene.wait(15.0)
+        before = [half for router in ROUTERS for half in scene.network.halves("client1", router)]
+        scene.wait(20.0)
+        assert all(half.over for half in before)
+        assert lock.held
