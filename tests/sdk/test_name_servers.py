@@ -89,6 +89,15 @@ async def test_tunnel_reaches_a_router_that_the_agents_client_has_resolved(dns, 
         assert await Routers(parse_url(url), None).reachability_error() == ""
 
 
+@holders
+async def test_connecting_to_an_address_needs_no_resolver(dns, routers, hold):
+    """The resolvers of gevent and asyncio have few threads, which the program's own lookups can occupy."""
+    dns.addresses["127.0.0.2"] = []
+    dns.fail()
+    async with hold(f"holdfast://127.0.0.2:{routers[0].port}"):
+        assert not dns.queries
+
+
 @pytest.mark.long
 async def test_first_connections_wait_for_the_second_name_server_and_share_a_lookup(dns, routers):
     name = dns.add("127.0.0.2")

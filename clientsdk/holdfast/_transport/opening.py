@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from holdfast._util.fork import delaying_forks
 from holdfast_common.protocol.security.tls import TrustStore
@@ -19,9 +19,11 @@ def connect_socket(address: str, port: int, limit_s: float) -> socket.socket:
     """Connect to an IP address, or with port 0 to a Unix socket. A fork does not wait for the network."""
     if not port:
         return open_socket(address, port, limit_s)
-    with delaying_forks(f"a lookup of {address}"):
-        family, kind, protocol, _, sockaddr = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-    sock = socket.socket(family, kind, protocol)
+    sockaddr: tuple[Any, ...] = address, port
+    if "%" in address:  # Only a zone needs the resolver. Under gevent, it waits behind the program's lookups.
+        with delaying_forks(f"a lookup of {address}"):
+            sockaddr = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0][4]
+    sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         sock.settimeout(limit_s)
         sock.connect(sockaddr)

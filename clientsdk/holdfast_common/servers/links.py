@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import random
 import socket
 import ssl
@@ -71,11 +72,21 @@ async def _connect(factory: Callable[[], Connection], endpoints: list[tuple[str,
 
 
 async def _open_socket(endpoint: tuple[str, int]) -> socket.socket:
+    """Connect to an IP address. In uvloop, ``sock_connect`` would resolve it, and wait behind lookups that hang."""
+    loop, finished = asyncio.get_running_loop(), asyncio.Event()
     family = socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         sock.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(sock, endpoint)
+        with contextlib.suppress(BlockingIOError):
+            sock.connect(endpoint)
+        loop.add_writer(sock, finished.set)
+        try:
+            await finished.wait()
+        finally:
+            loop.remove_writer(sock)
+        if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(code, f"{os.strerror(code)}: {join_address(*endpoint)}")
     except BaseException:
         sock.close()
         raise

@@ -1,9 +1,12 @@
 """Links between servers while the name servers fail or are slow."""
 
 import asyncio
+import socket
 
 import pytest
+import uvloop
 
+from holdfast_common.protocol.stream import Connection
 from holdfast_common.servers import links
 from tests.support.name_server import NameServer
 from tests.support.polling import until
@@ -46,6 +49,21 @@ async def test_prefetched_name_resolves_after_the_name_server_has_failed(dns):
     await until(lambda: dns.queries)
     dns.fail()
     assert await links.resolve(address) == ["127.0.0.2:1"]
+
+
+def test_link_to_one_of_several_addresses_needs_no_resolver_under_uvloop():
+    class Loop(uvloop.Loop):
+        async def getaddrinfo(self, host, port, **_):
+            assert host == "node.test", "this lookup would wait behind those that hang"
+            return [((ip, port),) for ip in ("127.0.0.2", "127.0.0.1")]
+
+    async def connect(port):
+        link = await links.open_link(lambda: Connection(lambda *_: None, lambda *_: None), f"node.test:{port}", None)
+        link.abort()
+        assert link.peer == f"127.0.0.1:{port}"
+
+    with socket.create_server(("127.0.0.1", 0)) as server, asyncio.Runner(loop_factory=Loop) as runner:
+        runner.run(connect(server.getsockname()[1]))
 
 
 async def test_dialer_reports_a_lookup_that_times_out(dns, monkeypatch):
