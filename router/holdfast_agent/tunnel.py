@@ -11,7 +11,7 @@ from typing import Final, TypeVar, cast
 
 from holdfast._transport.diagnosis import explain_handshake_failure
 from holdfast._transport.dialing import DIAL_S_MAX, REBALANCE_TURNS
-from holdfast._transport.dns import addresses_of
+from holdfast._transport.dns import addresses_of, resolver
 from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast_common.protocol._racing import race
@@ -136,6 +136,11 @@ class Routers:
         self._tls = tls
         self._tunnel_counter = count()
         self._was_reached = False
+
+    def prefetch(self) -> None:
+        """Resolve all routers in the background, because the name servers may be slow or down when one is needed."""
+        for host, port in self._address.hosts:
+            resolver.prefetch(host, port)
 
     async def reachability_error(self) -> str:
         """Return why the URL and the certificates lead to no router, or an empty string from the first success on."""

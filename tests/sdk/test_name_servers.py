@@ -8,10 +8,9 @@ import pytest
 import holdfast
 import holdfast.admin
 import holdfast.sync
-from holdfast._transport.url import parse_url
 from holdfast.cluster.status import fetch_status
-from holdfast_agent.tunnel import Routers
 from tests.sdk.service import KEY
+from tests.sdk.test_choosing_routers import agent_for
 from tests.sdk.test_connections import Relay
 from tests.support.name_server import NameServer
 from tests.support.polling import until
@@ -82,11 +81,15 @@ async def test_client_follows_a_name_that_a_slow_lookup_has_moved(dns, routers, 
 
 
 @faults
-async def test_tunnel_reaches_a_router_that_the_agents_client_has_resolved(dns, routers, fault):
-    url = f"holdfast://{dns.add('127.0.0.2')}:{routers[0].port}"
-    async with with_asyncio(url):
+async def test_tunnel_reaches_a_router_that_the_agent_has_never_used(dns, routers, fault, tmp_path):
+    names = [dns.add("127.0.0.2"), dns.add("127.0.0.3")]
+    hosts = ",".join(f"{name}:{routers[0].port}" for name in names)
+    async with agent_for(f"holdfast://{hosts}", tmp_path / "a") as url:
+        await until(lambda: set(dns.queries) == set(names))
         fault(dns)
-        assert await Routers(parse_url(url), None).reachability_error() == ""
+        routers[0].close()
+        async with holdfast.connect(url, KEY) as client:
+            assert not (await client.get("a")).holders
 
 
 @holders

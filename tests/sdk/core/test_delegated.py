@@ -235,6 +235,20 @@ def test_lost_recall_is_detected_after_election_or_reconnect(
     assert waiting.believed
 
 
+def test_loss_of_one_of_many_locks_is_detected_after_a_handover(world: World, peer: Peer, other: Peer) -> None:
+    lock = peer.lock(A)
+    for each in (*(peer.lock(name_in(1, f"b{number}")) for number in range(HELD_QUERIED_MAX)), lock):
+        each.acquire()
+    world.settle()
+    world.lose_event = lambda *_: True
+    other.lock(A, steal=True, now=True).acquire()
+    world.settle()
+    assert not lock.losses
+    peer.core.start(peer.core.tenant)
+    world.settle()
+    assert lock.losses
+
+
 def test_recalled_lock_is_no_longer_granted_locally(world: World, lock: Delegated, other: Peer) -> None:
     lock.idle()
     lock.hold_recalled = lambda: None  # type: ignore[method-assign]
