@@ -54,8 +54,7 @@ def test_rejected_client_learns_why_and_registers_at_a_slow_pace(monkeypatch: py
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_restrictions_keep_the_guarantees_under_random_faults(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(pauses, "RESTRICTION_BYTES", (-(1 << 20), 0))
-    monkeypatch.setattr(limits, "PAUSED_RECORDS_MAX", 1)
+    monkeypatch.setattr(pauses, "RESTRICTION_BYTES", -(1 << 20))
     assert run(with_shortages(replace(make_plan(seed, "locks"), level=NEWEST))).violation == ""
 
 

@@ -6,6 +6,7 @@ acquire uses the columns directly, to save a call.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -71,14 +72,15 @@ def recall_request(locks: list[tuple[int, int, str]]) -> bytes:
     return encode([Stamped(tenant=0, slots=slots, batch=batch)])
 
 
-def pause_request(tenants: list[int], restrictions: list[int] | None = None) -> bytes:
+def pause_request(tenants: list[int], restricted: Container[int] = ()) -> bytes:
     """Build the group request that pauses tenants for the rest of its log entry."""
-    return _request_without_slots(build_batch(Kind.PAUSE, count=len(tenants), leases=restrictions, tokens=tenants))
+    flags = [int(tenant in restricted) for tenant in tenants]
+    return _request_without_slots(build_batch(Kind.PAUSE, count=len(tenants), leases=flags, tokens=tenants))
 
 
-def restriction_of(batch: OperationBatch, index: int) -> int:
-    """Return the ``Restriction`` of a PAUSE."""
-    return batch.leases[index]
+def is_restricting(batch: OperationBatch, index: int) -> bool:
+    """Return whether a PAUSE also limits what the tenant's clients leave behind."""
+    return batch.leases[index] != 0
 
 
 def tenants_of(batch: OperationBatch) -> list[int]:

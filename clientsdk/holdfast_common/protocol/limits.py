@@ -65,7 +65,7 @@ CLAIM_NAMES_PER_BATCH_MAX: Final = 4096
 """The most lock names that the claims of one batch may examine. Further claims must be retried."""
 POOLS_MAX: Final = 1024
 """The most distinct prefixes and name sets that a tenant's claims may wait for in one group."""
-PAUSED_WAITERS_MAX = 256  # These five are not Final, so that tests can lower them in a compiled build too.
+PAUSED_WAITERS_MAX = 256  # These four are not Final, so that tests can lower them in a compiled build too.
 """The number of waiters in a group from which a paused tenant cannot add another."""
 PAUSED_CLAIMS_MAX = 4096
 """The number of taken offers in a group from which a paused tenant cannot claim another."""
@@ -73,8 +73,6 @@ PAUSED_CLIENTS_MAX = 4096
 """The number of clients in a group from which a paused tenant cannot register another, except those of routers."""
 PAUSED_CLIENTS_RESERVE = 1024
 """The further clients that a paused tenant can register with a batch that renews, releases or claims."""
-PAUSED_RECORDS_MAX = 4
-"""The unacknowledged operations, and the end reasons, that ``Restriction.BURSTS`` leaves to each client."""
 DEPTH_MAX: Final = 32
 """The most ancestor folders that the name of a tree lock or of an offered lock may have."""
 WAITERS_SHOWN_MAX: Final = 256

@@ -15,13 +15,7 @@ from tests.shard.machine.traces import trace
 
 TRACES = 250
 STEPS = 60
-PAUSED_LIMITS = (
-    "PAUSED_WAITERS_MAX",
-    "PAUSED_CLAIMS_MAX",
-    "PAUSED_CLIENTS_MAX",
-    "PAUSED_CLIENTS_RESERVE",
-    "PAUSED_RECORDS_MAX",
-)
+PAUSED_LIMITS = ("PAUSED_WAITERS_MAX", "PAUSED_CLAIMS_MAX", "PAUSED_CLIENTS_MAX", "PAUSED_CLIENTS_RESERVE")
 
 
 def drawn(rng: Random, make: Callable[[Random, int], list[Step]] = trace) -> tuple[list[Step], int]:

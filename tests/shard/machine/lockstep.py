@@ -343,7 +343,7 @@ class World:
         """Apply the pending batches as one entry, with two batches per group request."""
         frames = [self.pending[at : at + 2] for at in range(0, len(self.pending), 2)]
         if (tenants := list(self.pause.tenants)) and frames:
-            frames.insert(0, decode_group_request(pause_request(tenants, [self.pause.restriction] * len(tenants))))
+            frames.insert(0, decode_group_request(pause_request(tenants, self.pause.restricted)))
         self.pending = []
         control = None
         if self.reference.level >= 2 and self.stamped < self.term:

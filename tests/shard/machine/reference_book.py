@@ -72,8 +72,7 @@ class Book:
         self.allotted: dict[int, Allotted] = {}
         self.held_before: dict[int, int] = {}
         """Each tenant's held locks when this entry began, or when the entry last changed its share."""
-        self.paused: dict[int, int] = {}
-        self.restriction = 0
+        self.paused: dict[int, bool] = {}
         """The tenants that a PAUSE of this entry has named."""
         self.gone: dict[int, int] = {}
         """For each deleted tenant, the time of its deletion or of the last check for remaining rows."""
@@ -353,6 +352,9 @@ class Book:
 
     def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
         """Record why a lease ended, for at least 60 seconds. Old records are dropped when a new one is added."""
+        has_session = any(lease.session for lease in self.leases if lease.client is client)
+        if client.is_restricted and not has_session and reason in (Reason.EXPIRED, Reason.TIMED_OUT):
+            return
         kept = [row for row in client.ended if row[1] != number and row[0] >= self.clock - ENDED_REASON_MS]
         client.ended = [*kept, (self.clock, number, int(reason), text)]
 

@@ -21,6 +21,7 @@ class Client:
     """The (time, lease or ticket number, reason, text) of each ended lease or ticket."""
     chosen: tuple[int, bytes] = (0, b"")
     """The time and nonce of a client that chose its number."""
+    is_restricted: bool = False
 
     @property
     def known_as(self) -> tuple[int, int]:

@@ -94,7 +94,7 @@ class Pause:
     """Begin each entry from now on with a PAUSE for these tenants."""
 
     tenants: tuple[int, ...] = ()
-    restriction: int = 0
+    restricted: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 
 from holdfast_common.protocol import limits
+from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.frames import PROCESS_SHIFT, SDK_HELD, Kind, MarkKind, Mode, Options
 from holdfast_common.protocol.redis_keys import KeyType
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.table.row_table import LAPSED_MS
-from tests.shard.machine.driver import Client, Cluster, Op
+from tests.shard.machine.driver import Client, Cluster, Op, frame, section
 from tests.shard.machine.key_driver import create
 
 COUNT = 100
@@ -32,6 +33,13 @@ def id_of(name: str) -> bytes:
 def leave_response(client: Client, kind: Kind, name: str, **fields: Any) -> None:
     client.seq += 1
     client.run([Op(kind, client.seq, name, **fields)])
+
+
+def leave_packed_responses(client: Client, _: str) -> None:
+    ops = [Op(Kind.KEEPALIVE, client.seq + step, lease=1) for step in range(1, 31)]
+    client.seq += len(ops)
+    batch = section(client.number, client.watermark, ops)
+    client.cluster.entry(pause_request([1], restricted=[1]), frame(1, batch, caller=client.caller))
 
 
 def then_expire(grow: Grow) -> Grow:
@@ -97,6 +105,7 @@ KINDS: dict[str, Grow] = {
     "client": lambda client, _: client.cluster.client(),
     "response to a try": lambda client, _: leave_response(client, Kind.ACQUIRE, "{t}busy"),
     "response to a keepalive": lambda client, _: leave_response(client, Kind.KEEPALIVE, "", lease=1),
+    "packed responses": leave_packed_responses,
     "end reason": then_expire(lambda client, _: client.acquire("{t}busy", wait=100)),
     "process": describe_process,
     "id of an acquire": lambda client, name: client.release(name, client.acquire(name, request=id_of(name)).token),

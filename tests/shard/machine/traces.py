@@ -175,7 +175,7 @@ def pauses_trace(rng: Random, length: int) -> list[Step]:
 def restrictions_trace(rng: Random, length: int) -> list[Step]:
     """Return a trace whose pauses have restrictions."""
     steps = pauses_trace(rng, length)
-    return [replace(step, restriction=rng.randint(1, 3)) if isinstance(step, Pause) else step for step in steps]
+    return [replace(step, restricted=step.tenants) if isinstance(step, Pause) else step for step in steps]
 
 
 def _key_write(rng: Random, near: Do, ttls: list[int]) -> Do:

@@ -306,7 +306,7 @@ async def test_nodes_with_256_mib_outlive_a_tenant_that_leaves_each_kind_of_stat
 
             for phase, wait in (("tries", 0), ("timeouts", 0.1)):
                 errors: Counter[str] = Counter()
-                while errors["memory"] < 200_000:  # So many stored responses would not fit into the margin.
+                while errors.total() < 250_000:  # So many stored responses would not fit into the margin.
                     errors += await run_job(cluster, busy, wait)
                     assert errors.keys() <= {"memory", "LockTimeout"}
                 assert await run_job(cluster, busy[:1], wait=1) == {"LockTimeout": 1}

@@ -32,7 +32,6 @@ LIMITS = {
     "PAUSED_CLAIMS_MAX": limits,
     "PAUSED_CLIENTS_MAX": limits,
     "PAUSED_CLIENTS_RESERVE": limits,
-    "PAUSED_RECORDS_MAX": limits,
     "LEASES_PER_CLIENT_MAX": acquire,
     "CROWD_MAX": work,
 }

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol
 
-from holdfast_common.protocol import limits
-from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, Restriction, decoder, encode
+from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, decoder, encode
 from holdfast_common.protocol.levels import (
     CLIENTS_PER_SECOND_BITS,
     DELEGATING_LEVEL,
@@ -76,10 +75,10 @@ class ClientTable:
         """The tenants whose usage or quota share may have changed. Not replicated."""
         self.handover_limits: dict[int, int] = {}
         """The held locks of each tenant that exceeded its share when it began to release some in the current entry."""
-        self.paused: dict[int, int] = {}
-        """The tenants that must not grow during the current entry, each with its ``Restriction``."""
-        self.restriction = 0
-        """The ``Restriction`` of the batch that is being applied."""
+        self.paused: dict[int, bool] = {}
+        """The tenants that must not grow during the current entry, each with whether it is also restricted."""
+        self.restricts_batch = False
+        """Whether the batch that is being applied is from a restricted tenant's SDK."""
 
     # Tenants.
 
@@ -190,10 +189,6 @@ class ClientTable:
         if part is None or session[SESSION_ID_BYTES:] not in (b"", part.incarnation):
             return None
         return part
-
-    def rejects_burst(self, client: Client, seq: int) -> bool:
-        """Return whether the restriction of the current batch leaves no room for this acquire, claim or mark."""
-        return self.restriction >= Restriction.BURSTS and seq >= client.watermark + limits.PAUSED_RECORDS_MAX
 
     def register(self, tenant: Tenant) -> Client:
         tenant.last_client += 1

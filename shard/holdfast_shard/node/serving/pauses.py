@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from typing import Final
 
 from holdfast_common.protocol.batches import pause_request
 from holdfast_shard.machine import LockMachine
 
-RESTRICTION_BYTES: Final = (1 << 20, 4 << 20, 16 << 20)
-"""The growth of a paused tenant's client records in one group from which each ``Restriction`` applies."""
+RESTRICTION_BYTES: Final = 1 << 20
+"""The growth of a paused tenant's client records in one group from which the tenant is restricted."""
 
 
 class Pauses:
-    """The paused tenants of one group. The more their clients leave behind meanwhile, the more they are restricted."""
+    """The paused tenants of one group. Those whose clients leave much behind meanwhile are also restricted."""
 
     def __init__(self) -> None:
         self.tenants: frozenset[int] = frozenset()
@@ -26,8 +25,9 @@ class Pauses:
 
     def request(self, machine: LockMachine, tenants: list[int]) -> bytes:
         """Build the group request that pauses these tenants."""
-        restrictions = []
+        restricted = set()
         for tenant in tenants:
             size = machine.record_bytes_of(tenant)
-            restrictions.append(bisect_right(RESTRICTION_BYTES, size - self._first_sizes.setdefault(tenant, size)))
-        return pause_request(tenants, restrictions)
+            if size - self._first_sizes.setdefault(tenant, size) >= RESTRICTION_BYTES:
+                restricted.add(tenant)
+        return pause_request(tenants, restricted)

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast_common.protocol.batches import restriction_of
 from holdfast_common.protocol.frames import (
     CALLER_PER_OPERATION,
     MEMORY,
@@ -14,14 +13,12 @@ from holdfast_common.protocol.frames import (
     MarkKind,
     Mode,
     Options,
-    Restriction,
     Status,
-    decode_group_request,
 )
 from holdfast_common.protocol.levels import NEWEST, PAUSING_LEVEL
-from holdfast_common.protocol.limits import ANSWERS_PER_CLIENT_MAX, PAUSED_RECORDS_MAX, PAUSED_WAITERS_MAX
+from holdfast_common.protocol.limits import ANSWERS_PER_CLIENT_MAX, PAUSED_WAITERS_MAX
 from holdfast_shard.machine import EntryResult, LockMachine
-from holdfast_shard.machine.table.rows import RECORD_BYTES
+from holdfast_shard.machine.table.rows import RECORD_BYTES, ROW_BYTES
 from holdfast_shard.node.serving import pauses
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op
 
@@ -52,10 +49,6 @@ class Group(Cluster):
         client.number = client.run([Op(Kind.REGISTER)])[0].token
         return client
 
-    @property
-    def restriction(self) -> int:
-        return restriction_of(decode_group_request(self.pauses.request(self.machine, [1]))[0].batch, 0)
-
     def run_jobs(self, op: Op, count: int) -> None:
         for _ in range(count):
             repeat(self.sdk(), op, BURST)
@@ -68,26 +61,30 @@ def repeat(client: Client, op: Op, count: int) -> list[Status]:
 
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Group:
-    monkeypatch.setattr(pauses, "RESTRICTION_BYTES", [bursts * BURST * RECORD_BYTES for bursts in (1, 4, 16)])
+    monkeypatch.setattr(pauses, "RESTRICTION_BYTES", BURST * RECORD_BYTES)
     return Group()
 
 
 @pytest.mark.parametrize(
-    ("op", "restriction"),
+    "op",
     [
-        pytest.param(TRY, Restriction.TRIES, id="tries"),
-        pytest.param(replace(TRY, ttl=100, options=Options(mode=Mode.CACHE)), Restriction.TRIES, id="cached reads"),
-        pytest.param(Op(Kind.ACQUIRE, name="free"), Restriction.TRIES, id="rejections"),
-        pytest.param(Op(Kind.OPEN, options=Options(session=bytes(16))), Restriction.TRIES, id="sessions"),
-        pytest.param(Op(Kind.RELEASE, name="free", token=1), Restriction.TRIES, id="releases"),
-        pytest.param(WAIT, Restriction.BURSTS, id="timeouts"),
-        pytest.param(GATE, Restriction.BURSTS, id="closed gates"),
-        pytest.param(Op(Kind.CLAIM, name="empty/"), Restriction.BURSTS, id="claims"),
+        pytest.param(TRY, id="tries"),
+        pytest.param(replace(TRY, ttl=100, options=Options(mode=Mode.CACHE)), id="cached reads"),
+        pytest.param(Op(Kind.ACQUIRE, name="free"), id="rejections"),
+        pytest.param(Op(Kind.OPEN, options=Options(session=bytes(16))), id="sessions"),
+        pytest.param(Op(Kind.RELEASE, name="free", token=1), id="releases"),
+        pytest.param(WAIT, id="timeouts"),
+        pytest.param(GATE, id="closed gates"),
+        pytest.param(Op(Kind.CLAIM, name="empty/"), id="claims"),
+        pytest.param(Op(Kind.RENEW, name="busy"), id="renewals"),
     ],
 )
-def test_jobs_leave_little_behind_and_a_new_client_can_still_work(group: Group, op: Op, restriction: int) -> None:
-    group.run_jobs(op, 20)
-    assert group.restriction == restriction
+def test_jobs_leave_little_behind_and_a_new_client_can_still_work(group: Group, op: Op) -> None:
+    op = replace(op, token=group.token) if op.kind == Kind.RENEW else op
+    group.run_jobs(op, 1)
+    before = group.machine.record_bytes_of(1)
+    group.run_jobs(op, 5)
+    assert group.machine.record_bytes_of(1) - before < 5 * ROW_BYTES // 2
     client = group.sdk()
     claim = client.op(Kind.CLAIM, "q/")
     assert client.acquire("busy", wait=1000).status == Status.QUEUED
@@ -111,25 +108,29 @@ def test_tries_are_rejected_from_the_limit_on_and_a_later_pause_starts_anew(grou
     assert group.sdk().acquire("busy").status == Status.BUSY
 
 
-def test_connected_client_keeps_few_responses_and_end_reasons(group: Group) -> None:
-    client = group.sdk()
-    group.run_jobs(GATE, 4)
-    before = group.machine.record_bytes_of(1)
-    for _ in range(3):
-        assert repeat(client, WAIT, PAUSED_RECORDS_MAX + 1) == [Status.QUEUED] * PAUSED_RECORDS_MAX + [
-            Status.QUOTA_HELD
-        ]
-        group.pass_time(100)
+def test_restricted_client_can_send_bursts_and_their_acknowledgement_is_credited(group: Group) -> None:
+    group.run_jobs(TRY, 1)
+    before, client = group.machine.record_bytes_of(1), group.sdk()
+    assert set(repeat(client, replace(GATE, token=5), BURST)) == {Status.OK}
+    assert set(repeat(client, Op(Kind.RENEW, name="busy", token=group.token), BURST)) == {Status.OK}
+    assert set(repeat(client, WAIT, PAUSED_WAITERS_MAX)) == {Status.QUEUED}
+    group.pass_time(100)
     client.batch([])
-    assert group.machine.record_bytes_of(1) - before == PAUSED_RECORDS_MAX * RECORD_BYTES
+    assert group.machine.record_bytes_of(1) == before
 
 
-def test_last_restriction_rejects_new_sdks_but_no_renewal_and_no_router(group: Group) -> None:
-    holder, renewal = group.sdk(), Op(Kind.RENEW, name="busy", token=group.token)
-    group.run_jobs(renewal, 16)
-    assert not group.sdk().number
-    assert set(repeat(holder, renewal, BURST)) == {Status.OK}
+def test_client_of_a_router_is_not_restricted(group: Group) -> None:
+    group.run_jobs(TRY, 1)
     assert set(repeat(group.sdk(CALLER_PER_OPERATION), TRY, BURST)) == {Status.BUSY}
+
+
+def test_cancel_ends_a_wait_whose_response_is_packed(group: Group) -> None:
+    group.run_jobs(TRY, 1)
+    client, waits = group.sdk(), [replace(WAIT, seq=seq) for seq in (1, 2)]
+    client.run(waits)
+    client.run([Op(Kind.CANCEL, name="busy", token=1, seq=ANSWERS_PER_CLIENT_MAX)])
+    assert [answer.status for answer in client.run(waits)] == [Status.CANCELLED, Status.QUEUED]
+    assert client.view("busy").waiters == 1
 
 
 def test_resend_gets_its_original_response_after_a_snapshot_and_the_pause(group: Group) -> None:
