@@ -5,9 +5,13 @@ They are plain classes, whose fields compiled code reads directly (ADR 7). Insta
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
 
+from holdfast_common.protocol.frames import Answers, Status, encode
 from holdfast_common.protocol.messages import Refusal
+
+_ONE_OK: Final = bytes([Status.OK])
+_SINGLE_OK_PREFIX: Final = encode(Answers(_ONE_OK, [], [], {})).partition(_ONE_OK)[0] + _ONE_OK
 
 
 class BatchObserver(Protocol):
@@ -111,6 +115,11 @@ class Outcome:
         self.batch = batch
         self.answers = answers
         self.refusal = refusal
+
+
+def is_single_ok(answers: bytes) -> bool:
+    """Return whether encoded results are those of one successful operation, without decoding them."""
+    return answers.startswith(_SINGLE_OK_PREFIX)
 
 
 class Sample:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
+import pytest
+
 from holdfast_common.protocol.frames import Answers, Event, EventKind, Status, encode
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
@@ -49,3 +51,13 @@ async def test_late_response_on_replaced_connection_does_not_reroute_events() ->
     routes.update(GROUP, batch, left, ANSWERS)
     routes.send_events(GROUP, EVENTS)
     assert wires[0].sent == [Msg.EVENTS], "the old connection is used once the new one has closed"
+
+
+@pytest.mark.parametrize("count", [1, 2, 256, 257])
+@pytest.mark.parametrize("status", [Status.OK, Status.UNREGISTERED])
+async def test_only_a_registered_client_gets_a_route(status: Status, count: int) -> None:
+    routes, wire = Routes(lambda caller, groups: None, asyncio.get_running_loop().call_later), Wire()
+    answers = encode(Answers(bytes([status] * count), [0] * count, [0] * count, {}))
+    routes.update(GROUP, PendingBatch(None, 1, Msg.OPS, b"", 0.0, CLIENT), caller(wire), answers)
+    routes.send_events(GROUP, EVENTS)
+    assert bool(wire.sent) == (status == Status.OK)
