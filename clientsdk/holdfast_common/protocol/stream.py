@@ -330,7 +330,7 @@ class Connection(asyncio.Protocol):
         self.on_partial_message: Callable[[], None] | None = None
         """The callback for each read that ends inside a message."""
         self.on_data: Callable[[bytes], None] | None = None
-        """A callback that gets each read instead, and passes it to :meth:`feed` when it chooses."""
+        """A callback that gets each read instead, and passes it to :meth:`feed` when it chooses. EOF is empty."""
         self.paused = False
         self.closed = False
         self.peer = ""
@@ -376,6 +376,10 @@ class Connection(asyncio.Protocol):
             self.feed(data)
         else:
             self.on_data(data)
+
+    def eof_received(self) -> None:
+        if self.on_data is not None:
+            self.on_data(b"")
 
     def bytes_to_boundary(self, data: bytes, offset: int) -> int:
         """Return the size of the next part of the data that completes at most one message."""
