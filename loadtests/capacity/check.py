@@ -40,7 +40,7 @@ def predict(results: Results, shape: Shape, case: Case) -> tuple[float, float]:
 
 
 async def measure(shape: Shape, case: Case) -> list[Turn]:
-    async with stage_of(shape, [case], SCHEDULE.held) as stage:
+    async with stage_of(shape, [case], SCHEDULE.held, tls=True) as stage:
         [turns] = await take_turns([stage], [case], SCHEDULE)
     return turns[case]
 

@@ -107,7 +107,8 @@ def _timing(model: Model, rows: Sequence[Measured], cores: int) -> Timing:
 
 def fitted_rows(measured: Sequence[Measured]) -> list[Measured]:
     """Return the loads that give the prices of the SDK's protocol. Without waiters, a router saves work by delaying."""
-    return [row for row in measured if row.case.interface is Interface.SDK and row.case.has_waiters]
+    rows = (row for row in measured if row.case.interface is Interface.SDK)
+    return [row for row in rows if row.case.has_waiters and not row.case.is_split]
 
 
 @functools.cache
@@ -125,7 +126,9 @@ def fit(measured: tuple[Measured, ...], cores: int) -> Model:
     sdk = prices_of(lambda row: (row.case.routers, row.routers_us))
     routers = dict.fromkeys((Interface.SDK, Interface.AGENT), sdk)
     routers |= {row.case.interface: _router_prices(row, sdk) for row in measured if row.case.interface not in routers}
-    nodes, count = least_squares([sample for row in rows for sample in _node_samples(row)]), len(Prices._fields)
+    # The batches of a split call share a socket's message, so only the nodes pay their usual price for them.
+    node_rows = [*rows, *(row for row in measured if row.case.is_split)]
+    nodes, count = least_squares([sample for row in node_rows for sample in _node_samples(row)]), len(Prices._fields)
     model = Model(Timing(0.002, 0.3, 0.3), generator, routers, Prices(*nodes[:count]), Prices(*nodes[count:]))
     return model._replace(timing=_timing(model, rows, cores))
 

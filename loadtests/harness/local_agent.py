@@ -20,6 +20,7 @@ def local_agent(cluster: LocalCluster) -> Iterator[tuple[Server, str]]:
     with tempfile.TemporaryDirectory(prefix="holdfast-", dir="/tmp") as directory:
         socket = Path(directory) / "agent.sock"
         command = [str(Path(sys.executable).with_name("holdfast")), "agent", "--url", cluster.url]
+        command += ["--ca", str(cluster.authority)] if cluster.authority else []
         agent = Server([*command, "--listen", str(socket)], socket.with_name("agent.log"), cluster.guardian)
         agent.start()
         try:

@@ -21,7 +21,7 @@ from loadtests.harness.workers import RunFailed
 
 from .cases import ONE_GROUP, PUBLISHED, SYNTAX, Case, parse_case
 from .leader import leader_table
-from .results import Turn, cost_table, is_overloaded, ratio_table
+from .results import TITLE, Turn, cost_table, is_overloaded, ratio_table
 from .stage import Schedule, stage_of, take_turns
 
 SCHEDULE_HELP = {
@@ -44,6 +44,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         text = f"{SCHEDULE_HELP[name]} (default: {default})"
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default, help=text)
     parser.add_argument("--baseline", type=Path, metavar="PACKAGES", help="compare with the build in this directory")
+    parser.add_argument("--tls", action="store_true", help="use TLS for the given loads, as the published ones do")
     options = parser.parse_args(words)
     options.schedule = Schedule(*(getattr(options, name) for name in Schedule._fields))
     if min(options.groups, *options.schedule) <= 0:
@@ -60,16 +61,18 @@ async def measure(options: argparse.Namespace) -> bool:
     """Run the loads and show their tables. Return whether all clusters have carried them."""
     builds, schedule = [None, *filter(None, [options.baseline])], options.schedule
     sides: list[dict[tuple[int, Case], list[Turn]]] = [{} for _ in builds]
-    leaders = []
+    leaders, tls = [], options.tls or not options.cases
     for shape, cases in ({Shape(groups=options.groups): options.cases} if options.cases else PUBLISHED).items():
         async with contextlib.AsyncExitStack() as stack:
-            stages = [await stack.enter_async_context(stage_of(shape, cases, schedule.held, each)) for each in builds]
+            stages = [
+                await stack.enter_async_context(stage_of(shape, cases, schedule.held, each, tls=tls)) for each in builds
+            ]
             for side, taken in zip(sides, await take_turns(stages, cases, schedule), strict=True):
                 side |= {(shape.groups, case): turns for case, turns in taken.items()}
             if shape == ONE_GROUP and not options.cases:
                 leaders.append(await leader_table(stages[0], schedule))
     ours, *baseline = sides
-    show(cost_table(ours), *leaders)
+    show(cost_table(ours, f"{TITLE} with TLS" if tls else TITLE), *leaders)
     for each in baseline:
         show(cost_table(each, "The baseline"), ratio_table(ours, each))
     return not any(is_overloaded(turns) for side in sides for turns in side.values())

@@ -28,6 +28,8 @@ class Case(NamedTuple):
         at_once: The operations of one call. The SDK's protocol sends them in one batch for each of their groups.
         has_waiters: Whether locks are handed over so often that the routers delay no write.
         routers: The number of routers that the clients use.
+        is_split: Whether each operation of a call has its own batch. The nodes then get large entries of single
+            operations, as they do from more clients and routers than one machine can run.
     """
 
     operations_per_s: int
@@ -35,12 +37,14 @@ class Case(NamedTuple):
     has_waiters: bool = True
     interface: Interface = Interface.SDK
     routers: int = ROUTERS
+    is_split: bool = False
 
 
 PUBLISHED = {
     ONE_GROUP: [
-        *(Case(rate, 10) for rate in (12_000, 8_000, 4_000)),
+        *(Case(rate, 10) for rate in (12_000, 4_000)),
         Case(8_000, 10, routers=1),
+        *(Case(4_000, 100, routers=1, is_split=is_split) for is_split in (False, True)),
         Case(4_000, 10, has_waiters=False),
         *(Case(rate) for rate in (3_000, 2_000, 1_000, 250)),
         Case(3_000, routers=1),
@@ -50,8 +54,8 @@ PUBLISHED = {
     ],
     DEPLOYED: [Case(3_000, 10), Case(1_000, 10), Case(1_500), Case(400)],
 }
-SYNTAX = "RATE:AT_ONCE[:waiters][:agent|http|redis][:ROUTERS]"
-_CASE = re.compile(rf"([1-9]\d*):([1-9]\d{{0,2}})(:waiters)?(?::(agent|http|redis))?(?::([1-{ROUTERS}]))?")
+SYNTAX = "RATE:AT_ONCE[:waiters][:agent|http|redis][:ROUTERS][:split]"
+_CASE = re.compile(rf"([1-9]\d*):([1-9]\d{{0,2}})(:waiters)?(?::(agent|http|redis))?(?::([1-{ROUTERS}]))?(:split)?")
 
 
 def parse_case(text: str) -> Case:
@@ -63,4 +67,4 @@ def parse_case(text: str) -> Case:
         raise argparse.ArgumentTypeError(f"AT_ONCE must be 1 for {interface}, got {text}")
     if interface is Interface.AGENT and routers != 1:
         raise argparse.ArgumentTypeError(f"ROUTERS must be 1 for an agent, got {text}")
-    return Case(int(found[1]), int(found[2]), bool(found[3]), interface, routers)
+    return Case(int(found[1]), int(found[2]), bool(found[3]), interface, routers, bool(found[6]))

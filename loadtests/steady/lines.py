@@ -7,6 +7,7 @@ import hashlib
 import itertools
 import random
 import re
+import ssl
 import time
 from collections import Counter, deque
 from typing import NamedTuple, cast
@@ -64,7 +65,7 @@ class Line:
         """Whether a response is outstanding."""
         raise NotImplementedError
 
-    async def open(self, address: str) -> None:
+    async def open(self, address: str, tls: ssl.SSLContext | None) -> None:
         raise NotImplementedError
 
     def call(self, at_once: int, due_at: float) -> None:
@@ -118,8 +119,8 @@ class SdkLine(Line):
     def held(self) -> int:
         return sum(len(client.held) for client in self.clients.values())
 
-    async def open(self, address: str) -> None:
-        await asyncio.get_running_loop().create_connection(lambda: self._connection, *split_address(address))
+    async def open(self, address: str, tls: ssl.SSLContext | None) -> None:
+        await asyncio.get_running_loop().create_connection(lambda: self._connection, *split_address(address), ssl=tls)
         hello = Hello(PROTOCOL_VERSION, Role.CLIENT, key=self.key, agent="loadtest")
         self._connection.send(Msg.HELLO, 0, 1, encode(hello))
 
@@ -255,7 +256,7 @@ class _SingleLine(Line):
 class AgentLine(_SingleLine):
     """A process behind an agent. Its names are new, so the agent grants none of them by itself."""
 
-    async def open(self, address: str) -> None:
+    async def open(self, address: str, tls: ssl.SSLContext | None) -> None:
         self._connection = Connection(self._on_message, self._on_closed)
         await asyncio.get_running_loop().create_unix_connection(lambda: self._connection, address)
         self._greeting = self._expect()
@@ -288,8 +289,10 @@ class _TextLine(_SingleLine, asyncio.Protocol):
 
     _buffer = b""
 
-    async def open(self, address: str) -> None:
-        transport, _ = await asyncio.get_running_loop().create_connection(lambda: self, *split_address(address))
+    async def open(self, address: str, tls: ssl.SSLContext | None) -> None:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: self, *split_address(address), ssl=tls
+        )
         self._transport = cast("asyncio.Transport", transport)
 
     def close(self) -> None:
@@ -311,8 +314,8 @@ class _TextLine(_SingleLine, asyncio.Protocol):
 class HttpLine(_TextLine):
     _HEAD = re.compile(rb"HTTP/1.1 (\d+) .*?\ncontent-length: (\d+)\r.*?\n\r\n", re.DOTALL | re.IGNORECASE)
 
-    async def open(self, address: str) -> None:
-        await super().open(address)
+    async def open(self, address: str, tls: ssl.SSLContext | None) -> None:
+        await super().open(address, tls)
         self._expect()
         self._post("get", {"name": new_name()})  # A router limits the connections that have not sent a key.
 
@@ -342,8 +345,8 @@ class RedisLine(_TextLine):
     _DIGEST = hashlib.sha1(RELEASE_SCRIPT.encode(), usedforsecurity=False).hexdigest()
     _REPLY = re.compile(rb"\$40\r\n\w+\r\n|(?!\$40).*\r\n")
 
-    async def open(self, address: str) -> None:
-        await super().open(address)
+    async def open(self, address: str, tls: ssl.SSLContext | None) -> None:
+        await super().open(address, tls)
         for words in (("AUTH", self.key), ("SCRIPT", "LOAD", RELEASE_SCRIPT)):
             self._expect()
             self._command(*words)

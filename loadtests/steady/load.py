@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TypeVar
@@ -39,8 +40,10 @@ async def sleep_until(due_at: float) -> None:
 class Load:
     """Keeps about ``held`` locks held, over the SDK's protocol."""
 
-    def __init__(self, addresses: Mapping[Interface, Sequence[str]], key: str, held: int) -> None:
-        self._addresses, self._key, self._held = addresses, key, held
+    def __init__(
+        self, addresses: Mapping[Interface, Sequence[str]], key: str, held: int, tls: ssl.SSLContext | None
+    ) -> None:
+        self._addresses, self._key, self._held, self._tls = addresses, key, held, tls
         self._random = random.Random(0)
         self._sdk_lines: list[list[SdkLine]] = []
         """The connections to each router."""
@@ -80,6 +83,7 @@ class Load:
             min(HAND_OVERS_PER_S * len(places), HAND_OVERS_MAX * case.operations_per_s) * case.has_waiters
         )
         calls_per_s = (case.operations_per_s - 2 * hand_overs_per_s) / case.at_once
+        sizes = case.at_once * [1] if case.is_split else [case.at_once]
         next_place = itertools.cycle(places)
         call_at = began = time.perf_counter()
         hand_over_at = began if hand_overs_per_s else began + seconds
@@ -92,7 +96,8 @@ class Load:
             else:
                 if (caller := self._random.choice(callers)).error:
                     raise caller.error
-                caller.call(case.at_once, due_at)
+                for size in sizes:
+                    caller.call(size, due_at)
                 call_at += self._random.expovariate(calls_per_s)
         await _settle(self._all_lines())
         return tally
@@ -106,7 +111,7 @@ class Load:
         opened = [[new_line(self._key) for _ in range(CONNECTIONS // len(addresses))] for _ in addresses]
         for address, lines in zip(addresses, opened, strict=True):
             for line in lines:
-                await line.open(address)
+                await line.open(address, self._tls)
                 await _settle([line])
         return opened
 

@@ -115,7 +115,8 @@ def measured_in(table: Recorded) -> list[Measured]:
     for interface, waiters, *cells in table.rows:
         values = dict(zip(table.columns[2:], (float(cell.replace(",", "") or 0) for cell in cells), strict=True))
         groups, routers, rate, at_once = (int(values[column]) for column in CASE_COLUMNS)
-        case = Case(rate, at_once, waiters == "yes", Interface(interface), routers)
+        is_split = at_once > 1 and values["per batch"] == 1
+        case = Case(rate, at_once, waiters == "yes", Interface(interface), routers, is_split)
         found.append(Measured(case, groups, *(values[column] for column in (*SIZE_COLUMNS, *CPU_COLUMNS))))
     return found
 

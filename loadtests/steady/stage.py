@@ -82,12 +82,14 @@ class Stage:
 
 
 @contextlib.asynccontextmanager
-async def stage_of(shape: Shape, cases: Sequence[Case], held: int, build: Path | None = None) -> AsyncIterator[Stage]:
+async def stage_of(
+    shape: Shape, cases: Sequence[Case], held: int, build: Path | None = None, *, tls: bool
+) -> AsyncIterator[Stage]:
     """Start the servers that the loads need. ``build`` is their PYTHONPATH, if it is not that of this process."""
     interfaces = {case.interface for case in cases}
     with contextlib.ExitStack() as stack:
         with mock.patch.dict(os.environ, {"PYTHONPATH": str(build)} if build else {}):
-            cluster = _Cluster(shape=shape)
+            cluster = _Cluster(shape=shape, tls=tls)
             stack.callback(cluster.stop)
             cluster.start(TIMEOUT_S)
             balanced_at = time.monotonic() + BALANCED_S * (shape.groups > 1)
@@ -99,7 +101,7 @@ async def stage_of(shape: Shape, cases: Sequence[Case], held: int, build: Path |
             Interface.HTTP: [router.http_url.partition("//")[2] for router in routers],
             Interface.REDIS: [router.resp_address for router in routers],
         }
-        load = Load(addresses, cluster.api_key, held)
+        load = Load(addresses, cluster.api_key, held, routers[0].tls)
         stack.callback(load.close)
         await load.start()
         await asyncio.sleep(balanced_at - time.monotonic())

@@ -24,8 +24,8 @@ from loadtests.steady.results import measured_in
 @pytest.mark.long
 def test_steady_load_measures_every_interface_and_splits_calls_by_group(tmp_path: Path) -> None:
     record = tmp_path / "tables.jsonl"
-    loads = ["500:10:2", "100:1:waiters:2", "100:1:agent", "100:1:http:2", "100:1:redis:2"]
-    options = "--groups 2 --held 2000 --turns 1 --seconds 0.5 --warm-up 0.1"
+    loads = ["500:10:2", "100:1:waiters:2", "100:1:agent", "100:1:http:2", "100:1:redis:2", "500:10:split"]
+    options = "--tls --groups 2 --held 2000 --turns 1 --seconds 0.5 --warm-up 0.1"
     done = subprocess.run(
         [sys.executable, "-m", "loadtests.steady", *loads, *options.split()], cwd=ROOT, capture_output=True, text=True,
         env={**os.environ, RECORD_VARIABLE: str(record)}, timeout=170, check=False,
@@ -35,9 +35,9 @@ def test_steady_load_measures_every_interface_and_splits_calls_by_group(tmp_path
     assert "2,000 locks" in table.title
     rows = measured_in(table)
     assert [row.case for row in rows] == [*map(parse_case, loads)]
-    assert [round(row.per_batch) for row in rows] == [5, 1, 1, 1, 1]
+    assert [round(row.per_batch) for row in rows] == [5, 1, 1, 1, 1, 1]
     assert all(row.nodes_us > 0 and row.routers_us > 0 for row in rows)
-    assert [row.agent_us > 0 for row in rows] == [False, False, True, False, False]
+    assert [row.agent_us > 0 for row in rows] == [False, False, True, False, False, False]
 
 
 def test_released_options_keep_their_defaults_and_one_router() -> None:
