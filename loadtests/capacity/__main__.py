@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from holdfast_common.servers.health import CPU_SHORT
-from loadtests.measure import pages
+from holdfast_shard.formation import GROUPS_MAX
 from loadtests.measure.results import FILE, Results
 from loadtests.steady.cases import Interface
 
@@ -49,7 +49,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         type=float,
         nargs="+",
         default=[],
-        help="the loads to plan for (default: those in the docs)",
+        help="the loads to plan for (default: the most for three machines, one million and three million)",
     )
     parser.add_argument(
         "--interface", type=Interface, choices=list(Interface), default=Interface.SDK, help="what the clients call"
@@ -63,6 +63,9 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "--client-operations-per-s",
         type=float,
         help=f"rate of one agent (default: {AGENTS.operations_per_s:g}), or of one SDK client with many callers",
+    )
+    parser.add_argument(
+        "--groups", type=int, help="groups of an existing cluster with one pool; replaces --growth and --pools-max"
     )
     parser.add_argument("--bench", type=Path, help="scale the costs to the machine of this JSON file from make bench")
     parser.add_argument(
@@ -83,6 +86,8 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     values = [*options.operations_per_s, *client_rates, options.at_once, *plan.values()]
     if not all(0 < value < math.inf for value in values) or options.busy > 1 or options.growth < 1:
         parser.error("all values must be above 0, --busy must be at most 1, and --growth must be at least 1")
+    if options.groups is not None and not 1 <= options.groups <= GROUPS_MAX:
+        parser.error(f"--groups must be 1 to {GROUPS_MAX}, got {options.groups}")
     if options.interface in (Interface.HTTP, Interface.REDIS) and (options.at_once > 1 or client_rates):
         parser.error(f"the model has only single operations for --interface {options.interface}")
     if options.assumed is not None:
@@ -96,7 +101,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
     results = Results.load(FILE)
-    planner = planner_of(results)._replace(plan=options.plan, clients=options.clients)
+    planner = planner_of(results)._replace(plan=options.plan, clients=options.clients, groups=options.groups)
     note = f"Extrapolated. {results.label(STEADY)}"
     try:
         if options.bench:
@@ -108,6 +113,8 @@ def main(words: Sequence[str] | None = None) -> None:
     except (OSError, ValueError) as error:
         sys.exit(str(error))
     if options.keep and options.bench:
+        from loadtests.measure import pages  # noqa: PLC0415 - it needs packages that `make up` does not install
+
         results = results.continued_with(bench.setup)
         results.benchmarks |= bench.benchmarks
         results.save(FILE)

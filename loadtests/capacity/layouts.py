@@ -103,6 +103,8 @@ class Planner(NamedTuple):
     router_links: Links
     plan: Plan = Plan()
     clients: Clients = Clients()
+    groups: int | None = None
+    """The groups of a cluster with one pool that is founded already. They replace the plan's growth and pools."""
 
     def slower(self, router: float, node: float) -> Planner:
         """Return the planner for a machine on which routers and nodes need these multiples of the CPU time."""
@@ -201,11 +203,12 @@ class Planner(NamedTuple):
     def _layouts(self, machines: int, operations_per_s: float, pool_counts: Iterable[int] = ()) -> Iterator[Layout]:
         """Yield the layouts of these machines that carry the rate. Each has the fewest routers that are enough."""
         plan, processes = self.plan, max(self.plan.cores - SPARE_CORES, 2)
-        pools_max = min(plan.pools_max, GROUP_POOLS_MAX)
+        pools_max = 1 if self.groups else min(plan.pools_max, GROUP_POOLS_MAX)
         counts = pool_counts or {min(each, pools_max) for each in (*POOL_COUNTS, machines, 2 * machines)}
-        node_counts = range(1, min(processes - 1, PROCESSES_MAX, NODES_MAX // machines) + 1)
+        nodes_max = min(max(self.groups or NODES_MAX, REPLICAS), NODES_MAX)
+        node_counts = range(1, min(processes - 1, PROCESSES_MAX, nodes_max // machines) + 1)
         for pools, nodes in itertools.product(sorted(counts), node_counts):
-            groups = math.ceil(plan.growth * machines * nodes / pools)
+            groups = self.groups or math.ceil(plan.growth * machines * nodes / pools)
             if pools * groups > GROUPS_MAX or (pools > 1 and groups > POOL_FIRST_GROUPS_MAX):
                 continue
             fewest = math.ceil(POOL_ROUTERS_MIN * pools / machines)

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from holdfast.cluster import Shape
 from loadtests.harness.tables import Recorded
 from loadtests.measure.results import Results
 from loadtests.steady.cases import Interface
 
-from .fitting import LINKS, STEADY, fitted_rows, measured_of, model_of, request_allowance_s
+from .fitting import CHECK, LINKS, STEADY, fitted_rows, measured_of, model_of, request_allowance_s
 from .layouts import DEPLOYED, Layout, Links, Plan, Planner
 from .model import REPLICAS, Clients, Prices
 
-RATES = (1e6, 3e6)
+FLEET, AGENT = "fleet-load", "saturation"
+"""The benchmarks that measure what caches and agents serve."""
+MILLION = 1e6
+RATES, ONE_POOL_RATES = (MILLION, 3e6), (2.5e5, 5e5)
+ONE_POOL, POOLS = Plan(pools_max=1, growth=1), Plan(growth=1)
+LAYOUT_COLUMNS = (
+    "operations/s", "machines", "`processes`: node", "router", "pools", "`--groups` of each", "routers of each",
+    "per machine: GB", "syncs/s", "Gbit/s",
+)  # fmt: skip
 META_LEADER = "% of a core: meta leader"
 AGENTS = Clients(operations_per_s=2000, interface=Interface.AGENT)
 CLIENTS = (
@@ -26,10 +34,10 @@ CLIENTS = (
     Clients(interface=Interface.HTTP),
 )
 ALTERNATIVES = {
-    "as recommended": Plan(),
-    "one pool": Plan(pools_max=1),
-    "one group per node": Plan(growth=1),
-    "four groups per node": Plan(growth=4),
+    "one pool, one group per node": ONE_POOL,
+    "one pool, two groups per node": Plan(pools_max=1),
+    "pools, one group per node": POOLS,
+    "pools, two groups per node (the default)": Plan(),
 }
 
 
@@ -48,34 +56,113 @@ def _machines(layout: Layout, clusters: int) -> str:
     return str(layout.machines) if clusters == 1 else f"{clusters} clusters of {layout.machines}"
 
 
+def _layout_cells(planner: Planner, rate: float, layout: Layout, clusters: int) -> dict[str, str]:
+    needs = planner.needs(layout, rate / clusters)
+    counts = *layout[1:], layout.pool_routers, math.ceil(needs.memory_gb), round(needs.syncs_per_s, -2)
+    cells = f"{rate:,.0f}", _machines(layout, clusters), *(f"{each:,.0f}" for each in counts)
+    return dict(zip(LAYOUT_COLUMNS, (*cells, f"{needs.network_gbit_per_s:.2f}"), strict=True))
+
+
 def layout_table(planner: Planner, rates: Sequence[float] = ()) -> str:
     """Return a layout for each rate. By default, return Deploy's, the best of three machines, and those for RATES."""
-    columns = ["clients", "operations/s", "machines", "`processes`: node", "router", "pools", "`--groups` of each"]
-    columns += ["routers of each", "per machine: GB", "syncs/s", "Gbit/s"]
     found: list[tuple[float, Layout, int]] = []
     if not rates:
         three_machines, rate = planner.fastest(REPLICAS)
-        found += (planner.rate_of(DEPLOYED), DEPLOYED, 1), (rate, three_machines, 1)
+        deployed = DEPLOYED._replace(groups=planner.groups or DEPLOYED.groups)
+        found += (planner.rate_of(deployed), deployed, 1), (rate, three_machines, 1)
     found += ((rate, *planner.smallest(rate)) for rate in rates or RATES)
+    rows = [[str(planner.clients), *_layout_cells(planner, *each).values()] for each in found]
+    return _markdown(1, ["clients", *LAYOUT_COLUMNS], rows)
+
+
+def _command(planner: Planner, rate: float) -> str:
+    plan, interface = planner.plan, planner.clients.interface
+    options = (
+        f"--groups {planner.groups}" if planner.groups else f"--pools-max {plan.pools_max} --growth {plan.growth:g}"
+    )
+    options += "" if interface is Interface.SDK else f" --interface {interface}"
+    return f".venv/bin/python -m loadtests.capacity --operations-per-s {rate:.0f} {options}"
+
+
+def _with_commands(loads: Sequence[tuple[str, Planner, float]], label: str, columns: Mapping[str, str]) -> str:
+    """Return the layouts of the named loads, and the command that prints each. ``columns`` selects and renames."""
     rows = []
-    for rate, layout, clusters in found:
-        needs = planner.needs(layout, rate / clusters)
-        counts = *layout[1:], layout.pool_routers, math.ceil(needs.memory_gb), round(needs.syncs_per_s, -2)
-        cells = *(f"{each:,.0f}" for each in counts), f"{needs.network_gbit_per_s:.2f}"
-        rows.append([str(planner.clients), f"{rate:,.0f}", _machines(layout, clusters), *cells])
-    return _markdown(1, columns, rows)
+    for name, planner, rate in loads:
+        cells = _layout_cells(planner, rate, *planner.smallest(rate))
+        rows.append([name, *(cells[column] for column in columns)])
+    commands = "\n".join(_command(planner, rate) for _, planner, rate in loads)
+    table = _markdown(1, [label, *columns.values()], rows)
+    return f"{table}\n\nEach of these commands prints one row:\n\n```\n{commands}\n```"
+
+
+def growth_table(planner: Planner) -> str:
+    """Return the layouts of one pool, from Deploy's cluster upwards."""
+    deployed, new = planner._replace(groups=DEPLOYED.groups), planner._replace(plan=ONE_POOL)
+    loads = [
+        ("Deploy's", deployed, deployed.rate_of(DEPLOYED)),
+        ("Deploy's, with more `processes`", deployed, deployed.fastest(REPLICAS)[1]),
+        *(("founded with more groups", new, rate) for rate in ONE_POOL_RATES),
+    ]
+    columns = {
+        each: each.removesuffix(" of each") for each in LAYOUT_COLUMNS if each not in ("pools", "routers of each")
+    }
+    return _with_commands(loads, "cluster", columns)
+
+
+def million_table(results: Results) -> str:
+    """Return the layouts with which callers complete a million operations per second, and what their agents do."""
+    fleet, agent = results.benchmarks[FLEET].table("Operations"), results.benchmarks[AGENT].table("One saturated")
+    cached, local, sent = (
+        fleet.numbers(each)[0] for each in ("% from the cache", "% from agents", "sent to groups per 100")
+    )
+    agent_us = dict(zip((row[0] for row in agent.rows), agent.numbers("CPU µs: agent"), strict=True))
+    planner = planner_of(results)._replace(plan=ONE_POOL)
+    loads = (
+        ("single calls", planner, MILLION),
+        ("agents with new names", planner._replace(plan=POOLS, clients=AGENTS), MILLION),
+        ("the fleet, partly local", planner, MILLION * sent / 100),
+    )
+    columns = {each: each for each in LAYOUT_COLUMNS} | {"operations/s": "sent to the groups per second"}
+    return (
+        f"{_with_commands(loads, '1,000,000 operations/s of', columns)}\n\n"
+        f"**The fleet's million adds up local and replicated operations.** Caches served {cached:.0f} % of the "
+        f"measured ones, and agents {local:.0f} %.\nOn the clients' machines, the agents need at least "
+        f"{agent_us['new names']:.0f} cores in all for the new names, and {agent_us['fleet mix']:.0f} for the fleet."
+    )
+
+
+def evidence_text(results: Results) -> str:
+    """Return the highest steady loads that were run, and the errors of the model."""
+    rows = measured_of(results)
+    loads = [(row.case.operations_per_s, row.case.at_once) for row in rows]
+    for table in results.benchmarks[STEADY].tables[1:]:
+        loads += zip(*(map(int, table.numbers(each)) for each in ("operations/s", "at once")), strict=True)
+    (highest, at_once), single = max(loads), max(rate for rate, at_once in loads if at_once == 1)
+    deployed = max(row.case.operations_per_s for row in rows if (row.groups, row.case.at_once) == (DEPLOYED.groups, 1))
+    [check] = results.benchmarks[CHECK].tables
+    errors = " and ".join(row[check.columns.index("error")] for row in check.rows)
+    failed = [
+        f" **The run of `{name}` failed a check.**" for name in (STEADY, CHECK) if results.benchmarks[name].exit_code
+    ]
+    return (
+        f"**The highest steady load that was really run is {highest:,} operations per second**, in calls of {at_once} "
+        f"to one group.\nWith single calls it is {single:,}, and {deployed:,} with Deploy's groups. The model misses "
+        f"the servers' CPU time\nby {_fit_errors(results)} on the loads that it was fitted to, and by {errors} on "
+        f"other clusters.{''.join(failed)}"
+    )
 
 
 def client_table(planner: Planner) -> str:
-    """Return what the same machines carry, and how many the same rates need, with each kind of client."""
-    columns = ["clients", "operations/s: Deploy's cluster", "three machines"]
-    columns += ["machines for 1,000,000", *(f"for {rate:,.0f}" for rate in RATES[1:])]
+    """Return what Deploy's groups carry with each kind of client."""
     rows = []
     for clients in CLIENTS:
-        each = planner._replace(clients=clients)
-        machines = [_machines(*each.smallest(rate)) for rate in RATES]
-        rows.append([str(clients), f"{each.rate_of(DEPLOYED):,.0f}", f"{each.fastest(REPLICAS)[1]:,.0f}", *machines])
-    return _markdown(1, columns, rows)
+        each = planner._replace(clients=clients, groups=DEPLOYED.groups)
+        options = f"--at-once {clients.at_once}" if clients.at_once > 1 else f"--interface {clients.interface}"
+        rates = each.rate_of(DEPLOYED), each.fastest(REPLICAS)[1]
+        rows.append([str(clients), f"`--groups {each.groups} {options}`", *(f"{rate:,.0f}" for rate in rates)])
+    return _markdown(
+        2, ["clients", "planner's options", "operations/s: Deploy's cluster", "with more `processes`"], rows
+    )
 
 
 def alternative_table(planner: Planner) -> str:
@@ -102,9 +189,18 @@ def idle_table(results: Results) -> str:
     return _markdown(0, ["operations/s", "nodes", "routers", *columns], rows)
 
 
+def _fit_errors(results: Results) -> str:
+    model, cores = model_of(results), results.setup_of(STEADY).machine.cores
+    errors = []
+    for row in fitted_rows(measured_of(results)):
+        found = model.on_one_machine(Shape(groups=row.groups), row.case, cores)
+        errors.append(1e6 * (found.routers + found.nodes) / row.case.operations_per_s / row.servers_us - 1)
+    return f"{100 * min(errors):+.0f} % to {100 * max(errors):+.0f} %"
+
+
 def price_table(results: Results) -> str:
     """Return the fitted prices, and a sentence on how well the model reproduces the loads that it was fitted to."""
-    model, cores = model_of(results), results.setup_of(STEADY).machine.cores
+    model = model_of(results)
     roles = {
         "router, SDK": model.routers[Interface.SDK],
         "router, Redis": model.routers[Interface.REDIS],
@@ -116,14 +212,10 @@ def price_table(results: Results) -> str:
         [name, *(f"{1e6 * each:,.0f}" if round(1e6 * each) else "" for each in prices)]
         for name, prices in roles.items()
     ]
-    errors = []
-    for row in fitted_rows(measured_of(results)):
-        found = model.on_one_machine(Shape(groups=row.groups), row.case, cores)
-        errors.append(1e6 * (found.routers + found.nodes) / row.case.operations_per_s / row.servers_us - 1)
     return (
         f"{_markdown(1, ['CPU µs', *(f'per {name}' for name in Prices._fields)], rows)}\n\n"
         f"A round trip takes {1e3 * model.timing.round_trip_s:.1f} ms on idle cores, and "
         f"{1e3 * model.timing.round_trip_at(Plan().busy):.0f} ms at the planned load. The model misses the "
-        f"{len(errors)} loads that it was fitted to by {100 * min(errors):+.0f} % to {100 * max(errors):+.0f} %.\n"
+        f"loads that it was fitted to by {_fit_errors(results)}.\n"
         f"The layouts add an allowance of {1e6 * request_allowance_s(results):.0f} µs to a router's price per request."
     )

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from loadtests.capacity import tables as capacity
-from loadtests.capacity.fitting import LINKS, STEADY
+from loadtests.capacity.fitting import CHECK, LINKS, STEADY
 from loadtests.capacity.layouts import Planner
 from loadtests.compare.chart import svg
 from loadtests.compare.summaries import BEST, HEADLINE_TITLE
@@ -100,8 +100,9 @@ def prices_text(results: Results) -> str:
     return f"{capacity.price_table(results)}\n\n*Fitted. {results.label(STEADY)}*"
 
 
-def extrapolated(table: Callable[[Results], str]) -> tuple[Collection[str], Callable[[Results], str]]:
-    return (STEADY, LINKS), lambda results: f"{table(results)}\n\n*Extrapolated. {results.label(STEADY, LINKS)}*"
+def extrapolated(table: Callable[[Results], str], *further: str) -> tuple[Collection[str], Callable[[Results], str]]:
+    needed = STEADY, LINKS, *further
+    return needed, lambda results: f"{table(results)}\n\n*Extrapolated. {results.label(*needed)}*"
 
 
 def planned(table: Callable[[Planner], str]) -> tuple[Collection[str], Callable[[Results], str]]:
@@ -119,7 +120,9 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
     "interface-rates": (["interfaces"], interface_rates_text),
-    "fleet": planned(capacity.layout_table),
+    "growth": planned(capacity.growth_table),
+    "evidence": ([STEADY, CHECK], capacity.evidence_text),
+    "million": extrapolated(capacity.million_table, capacity.FLEET, capacity.AGENT),
     "clients": planned(capacity.client_table),
     "alternatives": planned(capacity.alternative_table),
     "idle": extrapolated(capacity.idle_table),

@@ -6,6 +6,8 @@ import math
 import random
 import re
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
@@ -15,7 +17,7 @@ from holdfast.cluster import Shape
 from holdfast_cli.bench import Mode, Report, Spec
 from holdfast_cli.bench.report import CpuPerCycle, Machine
 from holdfast_cli.bench.work import ServerWork
-from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S, NODES_MAX, POOL_FIRST_GROUPS_MAX
+from holdfast_common.protocol.limits import NODES_MAX, POOL_FIRST_GROUPS_MAX
 from loadtests.bench import CYCLES
 from loadtests.capacity import __main__ as command
 from loadtests.capacity import check, fitting, tables
@@ -41,7 +43,8 @@ PLANNER = Planner(MODEL, Links(), Links())
 
 def measured(shape: Shape, case: Case) -> Measured:
     """Return the measurement that matches ``MODEL`` exactly."""
-    found, rate = MODEL.on_one_machine(shape, case, cores=2), case.operations_per_s
+    sent = case._replace(at_once=1) if case.is_split else case
+    found, rate = MODEL.on_one_machine(shape, sent, cores=2), case.operations_per_s
     sizes = [found.work.operations / each for each in found.work[1:]]
     leader = found.nodes / REPLICAS + MODEL.leader.cores(found.work, 2 / 3) if shape.groups == 1 else 0.0
     used_us = [cores / rate / US for cores in (found.clients, 0.0, found.routers, found.nodes, leader)]
@@ -53,6 +56,20 @@ def test_fit_to_the_published_loads_recovers_a_model_for_other_layouts() -> None
     for shape, case in (*check.LAYOUTS.items(), (Shape(groups=2), Case(500, interface=Interface.HTTP))):
         ours, true = (each.on_one_machine(shape, case, cores=2) for each in (fitted, MODEL))
         assert (ours.routers, ours.nodes) == pytest.approx((true.routers, true.nodes), rel=0.05)
+
+
+def test_split_load_sets_the_price_of_a_batch_for_nodes_but_not_for_routers() -> None:
+    rows = [measured(shape, case) for shape, cases in PUBLISHED.items() for case in cases]
+    changed = [row._replace(routers_us=1.0, nodes_us=row.nodes_us + 30) if row.case.is_split else row for row in rows]
+    usual, dearer = (fitting.fit(tuple(each), 2) for each in (rows, changed))
+    assert dearer.replica.batch > usual.replica.batch > 0
+    assert dearer.routers == usual.routers
+
+
+def test_founded_cluster_grows_with_its_groups_and_has_one_for_every_node() -> None:
+    layout, rate = PLANNER._replace(groups=9).fastest(3)
+    assert (layout.pools, layout.groups, layout.nodes) == (1, 9, 3)
+    assert rate > PLANNER.rate_of(DEPLOYED)
 
 
 def test_fitted_prices_are_never_negative() -> None:
@@ -169,8 +186,7 @@ def test_published_predictions_are_those_of_the_present_model() -> None:
 )
 def test_pages_and_chart_give_the_same_advice_as_init(file: str) -> None:
     text = re.sub(r"[\s#*]+", " ", (ROOT / file).read_text())
-    assert f"for every {GROUP_OPERATIONS_PER_S:,} operations per second" in text
-    assert "at least one for every node" in text
+    assert re.search("one (group )?for every node that you will ever run", text)
 
 
 def test_first_layout_is_the_cluster_that_the_manual_founds() -> None:
@@ -239,6 +255,7 @@ def test_options_of_earlier_releases_are_accepted(capsys: pytest.CaptureFixture[
         "--hold-s nan",
         "--busy 2",
         "--growth 0.5",
+        "--groups 0",
         "--bench /no",
         "--interface http --at-once 2",
     ],
@@ -255,3 +272,19 @@ def test_commands_on_the_capacity_page_run_and_mark_their_results(capsys: pytest
     for line in lines:
         command.main(shlex.split(line))
     assert capsys.readouterr().out.count("Extrapolated.") == len(lines) > 0
+
+
+@pytest.mark.parametrize("name", ["growth", "million"])
+def test_each_command_below_a_table_prints_its_row(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    page = (ROOT / "docs/operations/capacity.md").read_text()
+    [block] = (each[0] for each in pages.BLOCK.finditer(page) if each["name"] == name)
+    _, *rows = re.findall(r"(?m)^\| .*", block)
+    for row, line in zip(rows, re.findall(r"loadtests\.capacity (.*)", block), strict=True):
+        command.main(line.split())
+        assert capsys.readouterr().out.splitlines()[2].split("|")[2:6] == row.split("|")[2:6]
+
+
+def test_planner_needs_none_of_the_packages_for_tests() -> None:
+    missing = dict.fromkeys(("psutil", "httpx", "pytest", "matplotlib", "numpy", "locust"))
+    program = f"import sys; sys.modules.update({missing}); import loadtests.capacity.__main__"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True, timeout=60)

@@ -35,8 +35,7 @@ init:
   # after the installation, and never move it.
   before: ""
   # The number of shard groups with which the Job founds the cluster, and of the replicas in each. Groups are hard to
-  # add later, so plan one for every 5,000 operations per second (extrapolated) at your peak, and at least one for
-  # every node that you will ever run (node.replicas times node.processes).
+  # add later, so plan one for every node that you will ever run (node.replicas times node.processes).
   groups: 4
   replicas: 3
 

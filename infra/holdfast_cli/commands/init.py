@@ -34,14 +34,11 @@ if TYPE_CHECKING:
     from holdfast_shard.founding.record import Record
 
 GROUPS = 2
-_GROUPS_RULE = (
-    f"Plan one for every {GROUP_OPERATIONS_PER_S:,} operations per second (extrapolated) that you expect at the peak, "
-    "and at least one for every node that you will run."
-)
+_GROUPS_RULE = "Plan one for every node that you will ever run."
 _GROUPS_ADVICE = (
-    f"plan one group for every {GROUP_OPERATIONS_PER_S:,} operations per second (extrapolated) at the peak, and one "
-    "for every node that you will run. Add them before clients hold thousands of locks, because held locks pin their "
-    "slots: holdfast cluster set --groups N"
+    "plan one group for every node that you will ever run. If you do not know their number, plan one group for every "
+    f"{GROUP_OPERATIONS_PER_S:,} operations per second (extrapolated), which leaves room to grow. Add groups before "
+    "clients hold thousands of locks, because held locks pin their slots: holdfast cluster set --groups N"
 )
 _FILE, _RESTORE = "FILE", "Restore"
 
