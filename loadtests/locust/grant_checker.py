@@ -47,6 +47,11 @@ class GrantChecker:
         seen.holders[token] = (permits, until_s)
         return fault
 
+    def holders(self, name: str) -> set[int]:
+        """Return the tokens under which the lock is certainly held now."""
+        seen, now_s = self._names.get(name), self._clock()
+        return {token for token, (_, until_s) in seen.holders.items() if until_s > now_s} if seen else set()
+
     def release(self, name: str, token: int) -> None:
         self._names[name].holders.pop(token, None)
 

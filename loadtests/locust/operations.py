@@ -11,7 +11,7 @@ from .grant_checker import GrantChecker
 
 
 class CheckedOperations(Operations):
-    """Operations that pass every grant to a :class:`GrantChecker`."""
+    """Operations that check every grant and every "not held" with a :class:`GrantChecker`."""
 
     checker: GrantChecker
     """The grant checker of this user's tenant. The same name in two tenants is two different locks."""
@@ -22,7 +22,7 @@ class CheckedOperations(Operations):
 
     def acquire(self, name: str, **options: Any) -> Grant:
         grant = super().acquire(name, **options)
-        permits, capacity = options.get("permits", 1), options.get("capacity", 1)
+        permits, capacity = options.get("permits", 1), options.get("capacity") or 1
         if fault := self.checker.granted(grant.name, grant.token, grant.until_s, permits, capacity):
             self.report_violation(fault)
         return grant
@@ -30,6 +30,13 @@ class CheckedOperations(Operations):
     def release(self, grant: Grant) -> None:
         self.checker.release(grant.name, grant.token)
         super().release(grant)
+
+    def get(self, name: str) -> int:
+        before = self.checker.holders(name)
+        count = super().get(name)
+        if not count and (throughout := before & self.checker.holders(name)):
+            self.report_violation(f'stale "not held": {name!r} was held with token {min(throughout)} during the read')
+        return count
 
     def end_session_of(self, session: str, grants: list[Grant]) -> None:
         """End a session, which releases ``grants``."""

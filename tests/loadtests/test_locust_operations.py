@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
 import grpc
@@ -20,7 +21,7 @@ GRANT = Grant("a", 7, "hf1_x", 130.0)
 
 
 class Scripted(CheckedOperations):
-    """A user whose requests return or raise the given responses in order."""
+    """A user whose requests return, raise or call the given responses in order."""
 
     through = "http"
 
@@ -35,7 +36,7 @@ class Scripted(CheckedOperations):
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
-        return answer
+        return answer() if callable(answer) else answer
 
     def report_violation(self, fault: str) -> None:
         self.faults.append(fault)
@@ -98,3 +99,32 @@ def test_duplicate_grant_is_reported_as_a_violation() -> None:
     user.acquire("a")
     user.acquire("a")
     assert len(user.faults) == 1
+
+
+def test_second_holder_of_a_lock_block_is_the_only_violation() -> None:
+    user = Scripted(Grant("a", 7, "", inf), Grant("a", 8, "", inf), None, None)
+    with user.lock("a"):
+        assert not user.faults
+        with user.lock("a"):
+            assert user.faults == ["granted twice: 'a' with token 8 while held by 7 (1 of 1 held)"]
+
+
+def test_not_held_during_a_hold_is_reported_as_stale() -> None:
+    user = Scripted(Grant("a", 7, "", inf), 1, 0, 0)
+    user.acquire("a")
+    assert (user.get("a"), user.get("b"), user.faults) == (1, 0, [])
+    user.get("a")
+    assert user.faults == ["stale \"not held\": 'a' was held with token 7 during the read"]
+
+
+def test_not_held_between_two_holders_or_after_an_expiry_is_accepted() -> None:
+    def hand_over() -> int:
+        user.release(first)
+        user.acquire("a")
+        return 0
+
+    user = Scripted(Grant("a", 7, "", inf), hand_over, None, Grant("a", 8, "", inf), Grant("b", 9, "", 0.0), 0)
+    first = user.acquire("a")
+    user.get("a")
+    user.get(user.acquire("b").name)
+    assert not user.faults
