@@ -18,6 +18,7 @@ from .key_client import Reply
 
 READS_MAX: Final = 10_000
 """The maximum number of reads per API key and shard group that may wait for the service at a time."""
+_SEEN: Final = int(AgentMsg.SEEN)
 
 
 def get(name: str, reply: Reply) -> None:
@@ -44,7 +45,7 @@ def get(name: str, reply: Reply) -> None:
 def _send_view(reply: Reply, view: object) -> None:
     """Respond to a process's GET with the state of the lock, which is sent as a SEEN message."""
     reply.upstream.pending_reads.pop(reply, None)
-    reply.outlet.send(AgentMsg.SEEN, 0, reply.request_id, encode(view))
+    reply.outlet.send(_SEEN, 0, reply.request_id, encode(view))
 
 
 class _ReadWaiter(NullWaiter):
