@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 
 import psutil
 
@@ -23,6 +25,24 @@ def with_children(pids: Iterable[int]) -> list[int]:
     """Return the process ids together with those of their children, such as the recorders of nodes."""
     found = list(pids)
     return found + [each.pid for each in psutil.process_iter(["ppid"]) if each.info["ppid"] in found]
+
+
+@contextlib.contextmanager
+def pinned(cores: Mapping[int, set[int]], usual: set[int]) -> Iterator[None]:
+    """Run all threads of each process on its cores during the block."""
+
+    def pin(pid: int, allowed: set[int]) -> None:
+        for thread in psutil.Process(pid).threads():
+            with contextlib.suppress(ProcessLookupError):  # The thread has ended.
+                os.sched_setaffinity(thread.id, allowed)
+
+    try:
+        for pid, allowed in cores.items():
+            pin(pid, allowed)
+        yield
+    finally:
+        for pid in cores:
+            pin(pid, usual)
 
 
 class CpuMeter:

@@ -15,6 +15,7 @@ SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
     "noisy": ("Quiet", "Flood"),
     "keepalive": ("Keepalive",),
     "inspection": ("Inspection",),
+    "fleet": ("Fleet", "FleetAboveQuota"),
 }
 """The classes in ``scenarios`` that make up each named scenario."""
 INTERFACES: Final = ("sdk", "grpc", "http")

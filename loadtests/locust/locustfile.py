@@ -36,8 +36,9 @@ REPORT = "holdfast"
 
 for _interface in INTERFACES:
     for _scenario in (getattr(scenarios, each) for several in SCENARIOS.values() for each in several):
-        _name = user_class(_interface, _scenario.__name__)
-        globals()[_name] = type(_name, (_scenario,), {"through": _interface, "__doc__": _scenario.__doc__})
+        if _interface == "sdk" or not issubclass(_scenario, scenarios.Fleet):
+            _name = user_class(_interface, _scenario.__name__)
+            globals()[_name] = type(_name, (_scenario,), {"through": _interface, "__doc__": _scenario.__doc__})
 del _scenario  # Locust would run it as another user class.
 
 

@@ -7,12 +7,14 @@ The exit code is 1 if any request failed. Rejections with status 429 or 503 do n
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -21,8 +23,11 @@ import msgspec
 from holdfast.cluster import ClusterError, LocalCluster
 from holdfast_cli.bench import report as bench_report
 from holdfast_common.protocol.installation import uncompiled_advice
+from loadtests.harness.local_agent import local_agent
+from loadtests.harness.tables import Recorded, show
+from loadtests.harness.workers import RunFailed
 
-from . import report
+from . import fleet_mix, fleet_report, report
 from .catalogue import INTERFACES, SCENARIOS, SHAPES, user_classes
 from .figures import Figures
 from .monitor import Monitor, Watched
@@ -50,10 +55,36 @@ def run(options: argparse.Namespace, out: Path) -> report.Report:
     words += ["--tenants", str(options.tenants), "--plan", options.plan, "--tenant-rate", str(options.tenant_rate)]
     words += ["--processes", str(options.workers)] if options.workers else []
     words += ["-f", str(LOCUSTFILE), *user_classes(options.through, options.scenario)]
+    if options.scenario == ["fleet"]:
+        return _run_fleet(options, words, out)
     with LocalCluster(tls=options.tls) as cluster:
         servers = [Watched(name, pid) for name, pid in cluster.pids.items()]
         run_locust(cluster, servers, words, options.seconds, out)
     return report.make(out, Bounds(options.p99_ms, options.refused))
+
+
+def _run_fleet(options: argparse.Namespace, words: list[str], out: Path) -> report.Report:
+    """Run the fleet with and without cache and agents, each on a new cluster, and add the comparison to the report."""
+    quota = math.ceil(fleet_mix.NOISY_QUOTA * options.rate * options.users / fleet_mix.TENANTS)
+    words, runs, reports = ["--noisy-rate", str(quota), *words], {}, []
+    for name, count, folder in ("with cache and agents", fleet_mix.AGENTS, out), ("without", 0, out / "without"):
+        with LocalCluster(tls=options.tls) as cluster, ExitStack() as stack:
+            agents = {
+                url: agent.pid for agent, url in (stack.enter_context(local_agent(cluster)) for _ in range(count))
+            }
+            pids = cluster.pids | {f"agent {number}": pid for number, pid in enumerate(agents.values(), 1)}
+            meter = fleet_report.FleetMeter(cluster, agents, options.seconds)
+            figures = run_locust(
+                cluster, [Watched(*each) for each in pids.items()], words, options.seconds, folder,
+                variables={fleet_mix.AGENTS_VARIABLE: " ".join(agents)}, meanwhile=meter.measure,
+            )  # fmt: skip
+        runs[name] = figures, meter
+        reports.append(report.make(folder, Bounds(options.p99_ms, options.refused)))
+    tables = fleet_report.tables(runs)
+    show(*tables)
+    with (out / "report.md").open("a") as page:
+        page.writelines(f"\n## {table.title}\n\n{Recorded.of(table).markdown()}\n" for table in tables)
+    return msgspec.structs.replace(reports[0], failed=sum(each.failed for each in reports))
 
 
 def run_locust(
@@ -167,6 +198,13 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     add("--refused", type=float, default=Bounds().refused, help="highest acceptable fraction of rejected requests")
     add("--out", type=Path, default=None, help="directory for the report (default: a new one in load-reports/)")
     options = parser.parse_args(words)
+    if "fleet" in options.scenario:
+        parser.set_defaults(shape="soak", users=fleet_mix.USERS, tenants=fleet_mix.TENANTS)
+        options = parser.parse_args(words)
+        if (options.scenario, options.through) != (["fleet"], ["sdk"]):
+            parser.error("the fleet scenario must run alone, and through the SDK")
+        if options.tenants < 2 or options.seconds < fleet_report.SECONDS_MIN:
+            parser.error(f"the fleet scenario needs at least --tenants 2 and --seconds {fleet_report.SECONDS_MIN}")
     if "noisy" in options.scenario and options.tenants < 2:
         parser.error("the noisy scenario needs --tenants 2 or more: a flooding tenant and a quiet one")
     return options
@@ -191,7 +229,7 @@ def main() -> int:
     out = options.out or Path("load-reports") / f"{what}-{stamp}"
     try:
         made = run(options, out.absolute())
-    except (LoadFailed, ClusterError) as why:
+    except (LoadFailed, RunFailed, ClusterError) as why:
         print(why, file=sys.stderr)
         return 2
     print(f"{made.verdict}\n{made.failed} failures. Report: {out / 'report.md'}")

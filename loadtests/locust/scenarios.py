@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import os
 import random
 import time
+from collections import Counter
 from typing import ClassVar, Final
 
 from holdfast.locust import Grant, Outcome, RequestFailed
 
+from . import fleet_mix
 from .catalogue import NOISY_TENANT
+from .sync_user import SyncUser
 from .user import TenantUser
 from .zipf import Zipf
 
@@ -152,3 +156,55 @@ class Inspection(TenantUser):
             self.count(self.own)
         else:
             self.release(self.acquire(f"{self.own}/cycle"))
+
+
+class Fleet(SyncUser):
+    """A process behind an agent, which follows ``fleet_mix`` at random times. Each tenant has users on every agent."""
+
+    weight = fleet_mix.TENANTS - 1
+    _turns: ClassVar = itertools.count()
+    _users_by_tenant: ClassVar = Counter[int]()
+    _agents: ClassVar = os.environ.get(fleet_mix.AGENTS_VARIABLE, "").split()
+    uses_cache = bool(_agents)
+
+    def choose_tenant(self, count: int) -> int:
+        quiet = [index for index in range(count) if index != NOISY_TENANT]
+        tenant = quiet[next(self._turns) % len(quiet)] if self.tenant is None else super().choose_tenant(count)
+        self._users_by_tenant[tenant] += 1
+        self._number = self._users_by_tenant[tenant]
+        self._rng = random.Random(f"{tenant}/{self._number}")
+        return tenant
+
+    def address(self) -> str:
+        return self._agents[self._number % len(self._agents)] if self._agents else super().address()
+
+    def prepare(self) -> None:
+        self._due_s = time.monotonic()
+
+    def wait_time(self) -> float:
+        # Slow responses must not lower the load, so a user catches up on delays of up to a second.
+        self._due_s = max(self._due_s, time.monotonic() - 1) + self._rng.expovariate(self.options.rate)
+        return max(self._due_s - time.monotonic(), 0.0)
+
+    def step(self) -> None:
+        [kind] = self._rng.choices([*fleet_mix.MIX], [*fleet_mix.MIX.values()])
+        if kind == "poll":
+            self.get(self._name("polled"))
+            return
+        with self.lock(name := self._name(kind), wait=HOT_WAIT_S):
+            time.sleep(fleet_mix.HOLD_S[kind])
+        if kind == "new":
+            self.checker.forget(name)
+
+    def _name(self, kind: str) -> str:
+        number = self._rng.getrandbits(64) if kind == "new" else self._rng.randrange(fleet_mix.NAMES[kind])
+        return f"{self.own if kind in ('reused', 'new') else 'load'}/{kind}/{number}"
+
+
+class FleetAboveQuota(Fleet):
+    """A process of the tenant whose rate limit is too low for the same load. The verdict excludes it."""
+
+    weight = 1
+    tenant: ClassVar[int | None] = NOISY_TENANT
+    label: ClassVar[str] = "above quota"
+    is_judged: ClassVar[bool] = False

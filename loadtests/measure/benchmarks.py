@@ -70,6 +70,8 @@ ROUTINE = {
     "memory": Benchmark(4, "loadtests.scale tenants --rounds 4 --seconds 4"),
     "rows": Benchmark(0.2, "loadtests.scale rows"),
     "restart": Benchmark(1, "loadtests.scale restart"),
+    "fleet-load": Benchmark(1.8, "loadtests.locust.run --scenario fleet --tls --seconds 32"),
+    "saturation": Benchmark(0.6, "loadtests.scale saturation"),
 }
 ON_REQUEST = {
     "elastic": Benchmark(

@@ -45,12 +45,17 @@ class IdleLocks(msgspec.Struct, frozen=True):
 
 def agent_counts(url: str) -> dict[str, Any]:
     """Return the agent's status for its only API key."""
+    return agent_keys(url)[0]
+
+
+def agent_keys(url: str) -> list[dict[str, Any]]:
+    """Return the agent's status for each API key."""
     splitter = Splitter()
     with open_socket(url.partition("://")[2], 0, TIMEOUT_S) as stream:
         stream.sendall(pack(Msg.STATUS, 0, 1, b""))
         while data := stream.recv(1 << 16):
             for _, _, _, body in splitter.feed(data):
-                return dict(msgspec.msgpack.decode(body or b"")["keys"][0])
+                return list(msgspec.msgpack.decode(body or b"")["keys"])
     raise HoldersFailed("the agent did not report its status")
 
 

@@ -30,6 +30,22 @@ def test_two_scenarios_on_two_interfaces_produce_a_report_without_failures(tmp_p
     assert "<html" in (tmp_path / "locust.html").read_text()
 
 
+@pytest.mark.long
+def test_fleet_is_served_locally_only_with_cache_and_agents(tmp_path: Path) -> None:
+    made = run.run(run.parse_options(["--scenario", "fleet", "--users", "8", "--seconds", "10"]), tmp_path)
+    page = (tmp_path / "report.md").read_text()
+    assert made.failed == 0, page
+    shares = re.findall(r"(?m)^\| with.*? \| ([\d.]+\.\d) \| ([\d.]+) \|", page)
+    assert [[float(share) > 0 for share in row] for row in shares] == [[True, True], [False, False]], page
+
+
+@pytest.mark.parametrize("words", ["fleet,hot", "fleet --through http", "fleet --tenants 1", "fleet --seconds 9"])
+def test_fleet_scenario_rejects_options_that_it_cannot_measure(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        run.parse_options(["--scenario", *words.split()])
+    assert "the fleet scenario" in capsys.readouterr().err
+
+
 def test_noisy_scenario_requires_two_tenants(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         run.parse_options(["--scenario", "noisy", "--tenants", "1"])
