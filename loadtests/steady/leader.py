@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator, Mapping
 
-import psutil
 from rich.table import Table
 
+from loadtests.harness.cpu import pinned
 from loadtests.harness.tables import numbers, table_of
 
 from .cases import Case
@@ -21,24 +19,6 @@ STEP = 1.3
 """The factor by which the rate rises."""
 
 
-@contextlib.contextmanager
-def _pinned(cores: Mapping[int, set[int]], usual: set[int]) -> Iterator[None]:
-    """Run all threads of each process on its cores during the block."""
-
-    def pin(pid: int, allowed: set[int]) -> None:
-        for thread in psutil.Process(pid).threads():
-            with contextlib.suppress(ProcessLookupError):  # The thread has ended.
-                os.sched_setaffinity(thread.id, allowed)
-
-    try:
-        for pid, allowed in cores.items():
-            pin(pid, allowed)
-        yield
-    finally:
-        for pid in cores:
-            pin(pid, usual)
-
-
 async def leader_table(stage: Stage, schedule: Schedule) -> Table:
     """Raise each load until the group is overloaded, and return the last turns before that. It needs two cores."""
     table = table_of(TITLE, [])
@@ -49,7 +29,7 @@ async def leader_table(stage: Stage, schedule: Schedule) -> Table:
     if not others:
         return table
     cores = {pid: set(others) for pid in (os.getpid(), *stage.pids)} | {pid: {own} for pid in stage.leader()}
-    with _pinned(cores, usual):
+    with pinned(cores, usual):
         for first in FIRST_LOADS:
             case, row = first, []
             while not is_overloaded([turn := await stage.take_turn(case, schedule)]):
