@@ -34,7 +34,8 @@ from holdfast_common.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyR
 from ..admin.recipes import RecipeReader
 from ..history.incidents import IncidentReader
 from ..history.scope import Scope, owner_of, scope_of
-from ..http.request import Request, read_body, read_query
+from ..http.head import Request
+from ..http.request import read_body, read_query
 from ..http.responses import HEADERS, HttpResponse, json_of
 from ..http.routing import RouteSpec
 from ..meta.directory import Directory

@@ -18,7 +18,7 @@ from holdfast_common.protocol.frames import DECODE_ERRORS, decoder, encode
 from holdfast_common.protocol.security.signing import sign, verify_signed
 from holdfast_common.protocol.tenants import Principal
 
-from ..http.request import Request
+from ..http.head import Request
 
 SIGNED_IN_S: Final = 12 * 3600
 """The lifetime of a sign-in, which covers a working day."""

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from random import getrandbits
-from typing import Any, Final
+from typing import Final
 
 import grpc
-from google.protobuf.message import Message
 
-from holdfast.errors import HoldfastError, Overloaded
+from holdfast.errors import HoldfastError, Overloaded, Unauthenticated
 
+from ..operations.callers import Caller
 from ..turns import BYTES_PER_COST, REQUEST_COST, Lane, Owner, Turns
 from .call import Call, Metadata
 from .statuses import REQUEST_ID, message_of, status_of, trailers_of
 
+BEARER: Final = "bearer "
 CALL_BYTES: Final = 3 << 10
 """The size of a waiting call without its metadata. grpcio keeps up to ten times as much, which is not counted: the
 retry of a rejected call would take the same memory in the queue that all tenants share (ADR 22)."""
@@ -51,37 +52,41 @@ class Exchange:
             return True
         size = CALL_BYTES + sum(METADATUM_BYTES + len(name) + len(value) for name, value in call.metadata)
         try:
-            self._turns.defer(self._owner, cost, lambda: call.start(serve), self._first_lane, size)
+            self._turns.defer(self._owner, cost, partial(call.start, serve), self._first_lane, size)
         except Overloaded as error:
             status, details, trailers = _overload_status(str(error), error.retry_after_ms, definite)
             call.end(status, details, (*trailers, *self.request_ids()))
             return False
         return True
 
-    async def take_turn(self, cost: int) -> None:
+    def take_turn(self, cost: int) -> Awaitable[None]:
         """Wait for a turn to work on the latest message. Raises ``Overloaded`` if too many large ones are waiting."""
-        await self._turns.wait(self._owner, cost, self._lane, self._large_bytes)
+        return self._turns.wait(self._owner, cost, self._lane, self._large_bytes)
 
-    async def decode(self, data: bytes, read: Callable[[bytes], Any], cost: int = 0) -> Any:
-        """Decode a message in a turn that pays for its size and for ``cost``. Raises like :meth:`take_turn`."""
+    def on_message(self, data: bytes) -> int:
+        """Record the latest message, and return the cost of decoding it."""
         self._large_bytes = len(data) if len(data) > SMALL_BYTES_MAX else 0
-        if cost := cost + len(data) // BYTES_PER_COST:
-            await self.take_turn(cost)
-        return read(data)
+        return len(data) // BYTES_PER_COST
 
-    async def send(self, message: Message) -> None:
-        """Send one message of a stream."""
-        await self._turns.wait(self._owner, REQUEST_COST, self._lane)
-        await self.call.send(message.SerializeToString())
+    def take_turn_to_send(self) -> Awaitable[None]:
+        return self._turns.wait(self._owner, REQUEST_COST, self._lane)
 
-    async def respond(self, message: Message) -> None:
-        """Send the only response, and end the call. The turn of the call's start has paid for this."""
-        data = message.SerializeToString()
-        if len(data) <= SMALL_BYTES_MAX:
-            self.call.end(grpc.StatusCode.OK, "", self.request_ids(), data)
-        else:
-            await self.call.send(data)  # The call keeps its slot until the client has read this.
-            self.end()
+    def respond(self, data: bytes) -> None:
+        """Send the only response, which must be small, and end the call. The turn of the call's start pays for this."""
+        self.call.end(grpc.StatusCode.OK, "", self.request_ids(), data)
+
+    def deliver(self, caller: Caller, data: bytes) -> None:
+        """Respond, unless :meth:`confirm_delivery` fails."""
+        if self.confirm_delivery(caller):
+            self.respond(data)
+
+    def confirm_delivery(self, caller: Caller) -> bool:
+        """Return whether the response may be sent now. If it is too late for its grants, undo them and end the call."""
+        is_undone = bool(caller.undo_callbacks) and self.call.is_overdue()
+        caller.record_delivery(not is_undone)
+        if is_undone:  # The caller may still be listening, for example if this machine's wall clock has jumped.
+            self.end(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before the grant could be sent")
+        return not is_undone
 
     def end(self, status: grpc.StatusCode = grpc.StatusCode.OK, details: str = "") -> None:
         self.call.end(status, details, self.request_ids())
@@ -105,6 +110,14 @@ class Exchange:
 def values_of(call: Call, name: str) -> list[str]:
     """Return the values that the call's metadata has for a name that does not end with ``-bin``."""
     return [value for key, value in call.metadata if key == name]
+
+
+def api_key_of(call: Call) -> str:
+    """Return the API key from the call's metadata, or raise :class:`Unauthenticated`."""
+    values = values_of(call, "authorization")
+    if len(values) != 1 or not values[0].lower().startswith(BEARER):
+        raise Unauthenticated("a call must send its API key exactly once, as authorization: Bearer hf_...")
+    return values[0][len(BEARER) :].strip()
 
 
 @lru_cache(8)

@@ -12,7 +12,7 @@ from starlette.types import Message
 from holdfast_common.protocol.errors import Overloaded
 from holdfast_common.protocol.limits import BUSY_RETRY_MS
 
-from .request import Request
+from .head import Request
 
 TENANT_BYTES_MAX: Final = 32 << 20
 SMALL_BODY_BYTES: Final = 4 << 10

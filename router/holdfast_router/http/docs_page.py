@@ -7,7 +7,7 @@ import json
 import re
 from typing import Any, Final
 
-from .request import Request
+from .head import Request
 
 _STYLE = """
 :root{color-scheme:light dark;--line:#d0d7de;--code:#f4f6f8;--link:#0a58ca}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from starlette.types import Scope
@@ -14,9 +15,11 @@ from holdfast_common.servers.connections import origin_of
 
 from ..operations import Caller
 from ..turns import Lane, Owner
+from .asgi import receive
 from .connection import EXCHANGE
 from .endpoints import ENDPOINTS
-from .request import Request, api_key_of, client_address
+from .head import Request, api_key_of
+from .request import client_address
 
 _PRIORITY_PATHS: Final = re.compile(
     "|".join(
@@ -41,7 +44,7 @@ class RequestOwners:
 
     def owner_of(self, scope: Scope) -> Owner:
         """Return the request's tenant, or else the origin of its client, which a trusted proxy may have named."""
-        request = Request(scope, scope["state"][EXCHANGE].receive, {})
+        request = Request(scope, partial(receive, scope["state"][EXCHANGE]), {})
         try:
             if request.has_header(b"authorization") or not request.has_header(b"cookie"):
                 tenant = self._tenant_of_key(api_key_of(request))

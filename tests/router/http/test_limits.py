@@ -13,6 +13,7 @@ import uvloop
 from holdfast_common.servers.connections import ConnectionLimit
 from holdfast_router.http import application, connection, request, server
 from holdfast_router.http.connection import EXCHANGE, HttpConnection
+from holdfast_router.http.responses import json_of
 from holdfast_router.operations.request_limits import RESERVE_DIVISOR
 from holdfast_router.process import Router
 from tests.router.http.raw_client import Dial, listening, waiters
@@ -177,6 +178,25 @@ def test_client_that_disconnects_while_it_waits_for_100_continue_causes_no_error
         return await asyncio.wait_for(received, 10)
 
     assert uvloop.run(main()) == {"type": "http.disconnect"}
+
+
+@pytest.mark.parametrize("rest", [b"", b"not HTTP"])
+def test_ready_response_is_sent_before_further_input_closes_the_connection(rest):
+    async def application(scope, receive, send):
+        theirs.send(rest)
+        theirs.shutdown(socket.SHUT_WR)
+        await json_of("ready")(scope, receive, send)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        await loop.create_connection(lambda: HttpConnection(application, ConnectionLimit(1, 1), set()), sock=mine)
+        theirs.send(b"GET / HTTP/1.1\r\n\r\n")
+        return await asyncio.wait_for(loop.sock_recv(theirs, 4096), 10)
+
+    mine, theirs = socket.socketpair()
+    with theirs:
+        theirs.setblocking(False)
+        assert uvloop.run(main()).startswith(b"HTTP/1.1 200")
 
 
 async def test_cancelled_handler_can_send_final_chunk_while_write_buffer_is_full() -> None:

@@ -261,6 +261,24 @@ async def test_grpc_caller_that_only_the_router_takes_for_overdue_gets_no_releas
     await until(node, one, "jump")
 
 
+async def test_grpc_call_cancelled_just_before_its_response_leaves_no_grant(
+    node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end_soon = queue_server._QueueCall.end_soon
+
+    def cancel_first(call: Any, finish: Any) -> None:
+        asyncio.get_running_loop().call_soon(call.cancel)
+        end_soon(call, finish)
+
+    monkeypatch.setattr(queue_server._QueueCall, "end_soon", cancel_first)
+    await one.listen_grpc("127.0.0.1", 0, None)
+    assert one.grpc is not None
+    async with grpc.aio.insecure_channel(one.grpc.address) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="CANCELLED"):
+            await Api(channel, node.key).locks("Acquire", AcquireRequest(name="cancelled"), timeout=30)
+    await until(node, one, "cancelled")
+
+
 # HTTP.
 
 

@@ -9,6 +9,7 @@ from itertools import count
 
 import pytest
 
+from holdfast_common.extensions import is_extension
 from holdfast_common.protocol.admin.requests import CreateKey, RevokeKey
 from holdfast_common.protocol.security.api_keys import split_key
 from holdfast_router.operations.redis_keys import service as keys
@@ -25,6 +26,8 @@ from tests.support.tenants import key_text
 
 pytestmark = pytest.mark.timeout(60)
 NUMBERS = count()
+
+patches_limits = pytest.mark.skipif(is_extension(connection.__name__), reason="the limits are compiled in")
 
 
 @pytest.fixture(autouse=True)
@@ -310,6 +313,7 @@ async def test_size_limit_rises_with_authentication(dial, node):
     assert (len(replies[2]), replies[4]) == (ANONYMOUS_BYTES_MAX, "+PONG")
 
 
+@patches_limits
 async def test_connection_without_key_or_with_incomplete_command_is_closed(dial, monkeypatch):
     idle, slow = await dial(), await dial()
     monkeypatch.setattr(connection, "LOGIN_S", 0.02)
@@ -320,6 +324,7 @@ async def test_connection_without_key_or_with_incomplete_command_is_closed(dial,
 
 
 @pytest.mark.long
+@patches_limits
 async def test_client_that_stops_reading_is_not_read_from_and_then_disconnected(dial, router, monkeypatch):
     monkeypatch.setattr(connection, "STALLED_S", 0.5)
     client, sent = await dial(), 0
