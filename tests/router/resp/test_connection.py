@@ -27,7 +27,7 @@ from tests.support.tenants import key_text
 pytestmark = pytest.mark.timeout(60)
 NUMBERS = count()
 
-patches_limits = pytest.mark.skipif(is_extension(connection.__name__), reason="the limits are compiled in")
+patches_the_router = pytest.mark.skipif(is_extension(connection.__name__), reason="limits and methods are compiled in")
 
 
 @pytest.fixture(autouse=True)
@@ -313,7 +313,7 @@ async def test_size_limit_rises_with_authentication(dial, node):
     assert (len(replies[2]), replies[4]) == (ANONYMOUS_BYTES_MAX, "+PONG")
 
 
-@patches_limits
+@patches_the_router
 async def test_connection_without_key_or_with_incomplete_command_is_closed(dial, monkeypatch):
     idle, slow = await dial(), await dial()
     monkeypatch.setattr(connection, "LOGIN_S", 0.02)
@@ -324,7 +324,7 @@ async def test_connection_without_key_or_with_incomplete_command_is_closed(dial,
 
 
 @pytest.mark.long
-@patches_limits
+@patches_the_router
 async def test_client_that_stops_reading_is_not_read_from_and_then_disconnected(dial, router, monkeypatch):
     monkeypatch.setattr(connection, "STALLED_S", 0.5)
     client, sent = await dial(), 0
@@ -377,6 +377,7 @@ LONG_SCRIPT = "EVAL 'for i = 1, 450 do local x = i end return 1' 0"
     ],
     ids=["run", "parsing", "arguments", "skipped", "reply", "pattern"],
 )
+@patches_the_router
 async def test_costly_command_is_charged_to_its_tenant(dial, node, router, monkeypatch, costly):
     client, turns, costs = await dial(), loop_turns(), []
     await client.call("SET paced v")
