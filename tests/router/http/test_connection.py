@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from functools import partial
 
 import pytest
 
 from holdfast_common.servers.connections import ConnectionLimit
-from holdfast_router.http.connection import HttpConnection
+from holdfast_router.http import heartbeat
+from holdfast_router.http.connection import EXCHANGE, HttpConnection
 from holdfast_router.http.responses import json_of
+from tests.support.polling import until
 
 
 async def response_to(target, make_application):
@@ -31,3 +34,20 @@ async def test_absolute_url_needs_no_path_or_query(rest, expected):
         await json_of(f"{scope['path']}?{scope['query_string'].decode()}")(scope, receive, send)
 
     assert (await response_to(f"http://router{rest}", lambda _: echo)).endswith(f'"{expected}"')
+
+
+@pytest.mark.parametrize(("waits", "expected"), [(False, "HTTP/1.1 503"), (True, "event: problem")])
+async def test_half_closed_client_gets_a_complete_error_instead_of_its_grant(waits, expected):
+    deliveries = []
+
+    async def grant(client, scope, receive, send):
+        if waits:
+            await until(lambda: scope["state"][EXCHANGE].response_started, 30)
+        client.shutdown(socket.SHUT_WR)
+        await json_of("lock_id").with_delivery_callback(deliveries.append)(scope, receive, send)
+
+    response = await response_to("/v1/hold", lambda client: partial(heartbeat.respond, partial(grant, client)))
+    assert deliveries == [False]
+    assert "lock_id" not in response
+    for part in (expected, "x-request-id: mine", '"definite":false'):
+        assert part in response
