@@ -36,6 +36,7 @@ ALIKE = (
     "tests/shard/raft/test_journal.py::test_large_segments_are_copied_forward_incrementally",
     "tests/shard/machine/test_meta.py",
     "tests/common/protocol/test_turn.py",
+    "tests/router/http/test_connection.py",
     *(f"tests/shard/node/{name}.py" for name in ("test_engine_loop", "cluster/test_peers", "serving/test_ticks")),
     *(f"tests/system/released/test_{name}.py" for name in ("names", "modules", "logs")),
     *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
