@@ -17,7 +17,7 @@ from .model import REPLICAS, Clients, Prices
 FLEET, AGENT = "fleet-load", "saturation"
 """The benchmarks that measure what caches and agents serve."""
 MILLION = 1e6
-RATES, ONE_POOL_RATES = (MILLION, 3e6), (2.5e5, 5e5)
+RATES, ONE_POOL_RATES = (MILLION, 3e6), (1e5, 2.5e5)
 ONE_POOL, POOLS = Plan(pools_max=1, growth=1), Plan(growth=1)
 LAYOUT_COLUMNS = (
     "operations/s", "machines", "`processes`: node", "router", "pools", "`--groups` of each", "routers of each",
@@ -60,7 +60,7 @@ def _layout_cells(planner: Planner, rate: float, layout: Layout, clusters: int) 
     needs = planner.needs(layout, rate / clusters)
     counts = *layout[1:], layout.pool_routers, math.ceil(needs.memory_gb), round(needs.syncs_per_s, -2)
     cells = f"{rate:,.0f}", _machines(layout, clusters), *(f"{each:,.0f}" for each in counts)
-    return dict(zip(LAYOUT_COLUMNS, (*cells, f"{needs.network_gbit_per_s:.2f}"), strict=True))
+    return dict(zip(LAYOUT_COLUMNS, (*cells, f"{max(needs.network_gbit_per_s, 0.01):.2f}"), strict=True))
 
 
 def layout_table(planner: Planner, rates: Sequence[float] = ()) -> str:
