@@ -77,6 +77,12 @@ class Entries:
         self._last_token = 0
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
+        # A resend gets its stored response even after the name, with the operation's effect, has left the group.
+        resent_after_move = [
+            each
+            for each in operations
+            if (each.tenant, each.place) in self._answers and not self._watch.is_in(each.name, self._group)
+        ]
         self._check_repeated(machine, index, operations)
         ours = [each for each in operations if each.tenant == TENANT]
         for each in ours:
@@ -87,7 +93,7 @@ class Entries:
         if machine.level >= HARDENED_LEVEL:
             for each in ours:
                 self._watch.keys.note_operation(each)
-                if each.status == Status.OK:
+                if each.status == Status.OK and each not in resent_after_move:
                     self._check_effect(machine, each)
         for name in {each.name for each in ours} | {event.name for event in events}:
             if self._watch.is_in(name, self._group):
