@@ -13,6 +13,7 @@ from holdfast._transport.aio import AsyncTransport
 from holdfast._transport.url import Address
 from tests.sdk.service import KEY, Service
 from tests.support.polling import until
+from tests.support.ports import free_ports
 from tests.support.proxy import Proxy
 
 
@@ -61,7 +62,7 @@ async def test_client_tries_every_address_of_a_host_name(service: Service) -> No
         assert host == "routers.test"
         return ["127.0.0.2", "127.0.0.1"]
 
-    with Relay(service, "127.0.0.2") as deaf, Relay(service, port=deaf.port):
+    with Relay(service, "127.0.0.2", *free_ports(1)) as deaf, Relay(service, port=deaf.port):
         deaf.drop_everything()
         address = Address((("routers.test", deaf.port),), tls=False)
         async with Connecting(AsyncTransport(address, KEY, 10.0, None, lookup=lookup)) as client, client.lock("a"):

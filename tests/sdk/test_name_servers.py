@@ -14,6 +14,7 @@ from tests.sdk.test_choosing_routers import agent_for
 from tests.sdk.test_connections import Relay
 from tests.support.name_server import NameServer
 from tests.support.polling import until
+from tests.support.ports import free_ports
 
 faults = pytest.mark.parametrize("fault", [NameServer.fail, NameServer.hang])
 
@@ -27,7 +28,8 @@ async def dns(monkeypatch):
 
 @pytest.fixture
 def routers(service):
-    with Relay(service, "127.0.0.2") as first, Relay(service, "127.0.0.3", first.port) as second:
+    (port,) = free_ports(1)
+    with Relay(service, "127.0.0.2", port) as first, Relay(service, "127.0.0.3", port) as second:
         yield first, second
 
 

@@ -130,6 +130,7 @@ def test_restarted_router_listens_only_when_ready_and_no_other_service_takes_its
     assert not any(is_open(service.ports[name]) for name in PORTS)
 
     cluster.restart(1)
+    cluster.ready()
     for _ in range(2):
         service.read_line()
     wait_until(lambda: service.processes_up() == {1: 1, 2: 1}, "both routers on the page", WAIT_S)
