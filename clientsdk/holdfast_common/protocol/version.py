@@ -1,13 +1,13 @@
-"""The version of the installed package, which ``holdfast.__version__`` and the servers' logs report."""
+"""The version of Holdfast."""
 
 from __future__ import annotations
 
+from typing import Final
+
+VERSION: Final = "0.9.0"
+"""The version of this source. The build copies it into the package's metadata, which is slow to read."""
+
 
 def package_version() -> str:
-    """Return the installed version of Holdfast, or ``0+unknown`` if the package has no metadata."""
-    from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 - slow to import
-
-    try:
-        return version("holdfast-locks")
-    except PackageNotFoundError:
-        return "0+unknown"  # Run from a source tree, or bundled into a program without its metadata.
+    """Return the version of Holdfast."""
+    return VERSION

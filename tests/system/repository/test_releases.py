@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 
 import pytest
 import yaml
 
+import holdfast
 from tests.support.bounds import PROJECT, oldest_versions
 from tests.support.optional import needs
 from tests.support.sources import ROOT
@@ -19,6 +21,12 @@ PAGE = ROOT / "docs/guide/install.md"
 @needs("actionlint")
 def test_workflows_pass_actionlint() -> None:
     subprocess.run(["actionlint", *WORKFLOWS.iterdir()], cwd=ROOT, check=True, timeout=100)
+
+
+def test_chart_and_javascript_client_have_the_package_version() -> None:
+    chart = yaml.safe_load((ROOT / "infra/helm/holdfast/Chart.yaml").read_text())
+    package = json.loads((ROOT / "clientsdk/languages/javascript/package.json").read_text())
+    assert chart["version"] == chart["appVersion"] == package["version"] == holdfast.__version__
 
 
 def test_release_has_a_compiled_wheel_for_each_supported_python() -> None:
