@@ -12,6 +12,7 @@ from holdfast.core.key_source import KeySource
 from holdfast.errors import HoldfastError, Throttled, Unauthenticated
 from holdfast_common.protocol.messages import Welcome
 from holdfast_common.protocol.security.tls import ClientTls
+from holdfast_common.protocol.version import AGENT, join_software
 
 from .flush_delay import FlushDelay
 from .key_client import DEFAULTS, Settings, Upstream
@@ -41,6 +42,7 @@ class TransportKeys(KeySource):
 class KeyTransport(AsyncTransport):
     """The router connection of one API key."""
 
+    software = join_software(AGENT)
     releases_at_exit = False  # The locks of processes are not released when the agent exits.
 
     def __init__(

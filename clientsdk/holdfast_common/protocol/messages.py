@@ -158,6 +158,7 @@ class Hello(Struct, array_like=True):
     node: int = 0
     identity: str = ""
     agent: str = ""
+    """The client's software, such as ``holdfast-python/0.9.0``. Releases up to 0.8.0 send only the name."""
     levels: tuple[int, int] = (1, 1)
     """The oldest and newest level that the sending server supports (``holdfast_common.protocol.levels``)."""
     wall_ms: int = 0
@@ -179,6 +180,8 @@ class Hello(Struct, array_like=True):
     """The tenant that a process with a key file requires of its agent, 0 for any, or None without a key file."""
     rebalances: bool = False
     """Whether the client accepts REBALANCE messages."""
+    admin_version: str = ""
+    """The version of an administration client. Released routers recognize one only if ``agent`` is exactly "admin"."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "key")

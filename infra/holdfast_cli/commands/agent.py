@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -313,7 +314,7 @@ def _parse_key_file(text: str) -> tuple[int, str]:
 
 @agent.command()
 def status(listen: Listen = None, as_json: Json = False) -> None:
-    """Show the agent's processes, locks and keys."""
+    """Show the agent's processes, locks and keys. A terminal and --json also get each process's SDK version."""
     values = _load_config({"listen": listen}).values
     address = _resolve_service(values["url"], None)[0] if values["url"] else Address((), tls=False)
     report = _request_status(values["listen"] or _socket_path(address))
@@ -325,7 +326,12 @@ def status(listen: Listen = None, as_json: Json = False) -> None:
         key["merged"] = f"{key['merged'] / key['operations']:.0%}" if key["operations"] else "-"
         key["here"] = f"{key['granted_here'] / key['granted']:.0%}" if key["granted"] else "-"
         key["connected"] = "yes" if key["connected"] else f"no: {key.pop('trouble')}"
-    for table, columns in STATUS_COLUMNS.items():
+    tables = dict(STATUS_COLUMNS)
+    if sys.stdout.isatty():  # Scripts rely on the released columns.
+        tables["processes"] += ("version",)
+        for process, version in zip_longest(report["processes"], report.get("process_versions", ())):
+            process["version"] = version or "unknown"
+    for table, columns in tables.items():
         print_rows(columns, [[row[column] for column in columns] for row in report[table]])
 
 

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.process_info import unpack_process
 from holdfast_common.protocol.tenants import OPERATOR, KeyRole, Principal, Tenant
+from holdfast_common.protocol.version import split_software
 
 from ..operations.recent_callers import RecentCallers
 from ..operations.requests import BaseRequest
@@ -24,7 +25,7 @@ class ConnectionQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     text: Annotated[str, Meta(max_length=256)] = ""
-    """A part of the address, the key's id or name, the protocol, the client or the router's name."""
+    """A part of the address, the key's id or name, the protocol, the client, its version or the router's name."""
     sort: Literal[
         "address", "tenant", "key_name", "protocol", "client", "router", "age_ms", "received", "in_flight"
     ] = "age_ms"
@@ -47,6 +48,8 @@ class ConnectionView(Struct, frozen=True):
     in_flight: int
     paused: bool
     """Whether the router has stopped reading from the connection."""
+    version: str = ""
+    """The version of an SDK or agent. It is empty for other clients, and if the router runs 0.8.0 or earlier."""
 
 
 class ConnectionList(Struct, frozen=True):
@@ -71,7 +74,7 @@ class _SearchResult(Struct, frozen=True):
 
 
 _SEARCH: Final = Query("console.connections", _Search, _SearchResult)
-_SEARCH_FIELDS: Final = attrgetter("address", "key", "key_name", "protocol", "client", "router")
+_SEARCH_FIELDS: Final = attrgetter("address", "key", "key_name", "protocol", "client", "version", "router")
 
 
 class ClusterConnections:
@@ -129,9 +132,11 @@ class ClusterConnections:
         now_s, now_ms = monotonic(), self._recent_callers.now_ms()
         for sdk in self._callers():
             if names := owner(sdk.principal):
+                software, version = split_software(sdk.agent)
                 yield ConnectionView(
-                    sdk.connection.peer, *names, "SDK", str(unpack_process(sdk.process) or sdk.agent), router,
+                    sdk.connection.peer, *names, "SDK", str(unpack_process(sdk.process) or software), router,
                     int(1000 * (now_s - sdk.connected_at_s)), sdk.connection.received, sdk.outstanding, sdk.paused,
+                    version,
                 )  # fmt: skip
         for caller in self._recent_callers.listed(now_ms):
             if names := owner(caller.principal):

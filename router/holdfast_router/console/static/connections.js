@@ -36,6 +36,7 @@ export const connections = {
         own(one.key_name || one.key, { title: `Key ${one.key}` }),
         one.protocol,
         one.client ? own(one.client) : "–",
+        one.version ? own(one.version) : "–",
         one.router,
         duration(one.age_ms),
         number(one.received),
@@ -44,14 +45,14 @@ export const connections = {
     }));
     const columns = [
       ["Address", "short", "address"], ...(scope.tenant ? [] : [["Tenant", null, "tenant"]]), ["Key", null, "key_name"],
-      ["Protocol", null, "protocol"], ["Process", null, "client"], ["Router", "short", "router"], ["Open for", "figure", "age_ms"],
-      ["Messages", "figure", "received"], ["In flight", "figure", "in_flight"],
+      ["Protocol", null, "protocol"], ["Process", null, "client"], ["Version", "short"], ["Router", "short", "router"],
+      ["Open for", "figure", "age_ms"], ["Messages", "figure", "received"], ["In flight", "figure", "in_flight"],
     ];
     const { me, params } = scope;
     const isCut = total > rows.length;
     const input = h("input", { type: "search", name: "text", value: params.text, maxlength: 256, "aria-keyshortcuts": "/" });
     return [
-      h("form", { class: "filters", role: "search", onsubmit: submit }, field("Address, key, process or router", input), h("button", {}, "Search")),
+      h("form", { class: "filters", role: "search", onsubmit: submit }, field("Address, key, process, version or router", input), h("button", {}, "Search")),
       partial(coverage, "The connections"),
       sortable(scope, "Connections", columns, rows, params.text ? "No connection matches." : "No client is connected.", { order: ORDER, isSorted: true }),
       isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),
@@ -60,6 +61,10 @@ export const connections = {
         "SDKs, agents and commands have a row for each connection. HTTP and gRPC callers have a row for each key and host, while a " +
           "request is in flight or began in the last minute.",
         !me.operator && (me.role !== "admin" || me.prefix !== "") && " Only administrators can see the connections of other keys.",
+      ),
+      hint(
+        "An agent's row has the agent's own version. For the versions of its processes, run ", h("code", {}, "holdfast agent status"),
+        " on its machine. Routers of 0.8 or earlier report no versions.",
       ),
     ];
   },
