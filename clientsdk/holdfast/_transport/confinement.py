@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from holdfast._transport.url import Address
+from holdfast._util.tracebacks import hides_locals
 from holdfast.errors import Forbidden, InvalidArgument
 from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.text.addresses import join_address
@@ -102,6 +103,7 @@ def admit(router: tuple[str, int], *keys: str) -> None:
                 exported.including(frozenset({router}), frozenset(keys)).export()
 
 
+@hides_locals
 def check(address: Address, api_key: str) -> None:
     """Raise :class:`Forbidden` if the caller belongs to a test that must not use this address."""
     if address == NOWHERE:

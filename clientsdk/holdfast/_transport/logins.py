@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast._util.tracebacks import hides_locals
 from holdfast.core.key_source import KeySource
 from holdfast.errors import Forbidden, HoldfastError, Throttled, Unauthenticated, VersionMismatch
 
@@ -44,6 +45,7 @@ class Logins:
             (key for key in candidates if key not in known or known[key].at_s + known[key].pause_s <= now_s), None
         )
 
+    @hides_locals
     def on_accepted(self, key: str, tenant: int) -> None:
         """Record a WELCOME. Raise :class:`Forbidden` if the key belongs to another tenant than the earlier ones."""
         self.keys.accept(key, tenant)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from holdfast._util.tracebacks import hides_locals
 from holdfast.errors import Forbidden
 
 KEY_POLL_MS: Final = 500.0
@@ -32,6 +33,7 @@ class KeySource:
         """Return whether ``key`` may differ from a key that the service has accepted."""
         return self.tenant is not None and (key != self.key or not key)
 
+    @hides_locals
     def accept(self, key: str, tenant: int) -> None:
         """Record a key that the service has accepted. Raise :class:`Forbidden` if it would change the tenant.
 

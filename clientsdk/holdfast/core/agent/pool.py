@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
+from traceback import clear_frames
 from typing import Any, Final, Protocol
 
 from holdfast.errors import Forbidden, HoldfastError, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
@@ -326,8 +327,11 @@ class AgentPool:
         while True:
             try:
                 return await self._log_in(until_ms)
-            except OSError as error:
-                if error.errno is None:
+            except BaseException as error:
+                clear_frames(
+                    error.__traceback__
+                )  # Their variables contain the API key, and error trackers upload them.
+                if not isinstance(error, OSError) or error.errno is None:
                     raise
                 is_last_attempt = not self.waits_for_agent or self._clock() + pause_ms >= until_ms
                 if is_last_attempt or (self._dialer.has_routers and not isinstance(error, BlockingIOError)):
