@@ -328,9 +328,7 @@ class AgentPool:
             try:
                 return await self._log_in(until_ms)
             except BaseException as error:
-                clear_frames(
-                    error.__traceback__
-                )  # Their variables contain the API key, and error trackers upload them.
+                clear_frames(error.__traceback__)  # Error trackers would upload the API key in their variables.
                 if not isinstance(error, OSError) or error.errno is None:
                     raise
                 is_last_attempt = not self.waits_for_agent or self._clock() + pause_ms >= until_ms
