@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import traceback
 from itertools import product
 from string import ascii_lowercase
+from threading import current_thread, main_thread
 
 import pytest
 
@@ -117,11 +119,11 @@ def test_rejected_key_is_not_shown(tmp_path):
 @pytest.mark.parametrize("kind", ["threads", "lazy-threads"])
 def test_interrupted_login_shows_no_key(kind, supply, silent_url, monkeypatch):
     def interrupt(*_):
-        raise KeyboardInterrupt
+        raise KeyboardInterrupt if current_thread() is main_thread() else ConnectionResetError(errno.ECONNRESET, "")
 
     monkeypatch.setattr(AgentConnection, "_wait", interrupt)
     with pytest.raises(KeyboardInterrupt) as caught:
-        connect(kind, silent_url, supply(KEY))
+        connect(kind, silent_url, supply(KEY), timeout=30)
     assert leaks(caught.value) == []
     assert caught.traceback[-1].name == "interrupt"
 
