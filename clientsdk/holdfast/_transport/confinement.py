@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from holdfast._transport.url import Address
-from holdfast._util.tracebacks import hides_locals
+from holdfast.core.tracebacks import hides_locals
 from holdfast.errors import Forbidden, InvalidArgument
 from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.text.addresses import join_address

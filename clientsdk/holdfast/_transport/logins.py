@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast._util.tracebacks import hides_locals
 from holdfast.core.key_source import KeySource
+from holdfast.core.tracebacks import hides_locals
 from holdfast.errors import Forbidden, HoldfastError, Throttled, Unauthenticated, VersionMismatch
 
 RETRY_NEW_KEY_S: Final = 0.5

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from holdfast._util.tracebacks import hides_locals
+from holdfast.core.tracebacks import hides_locals
 from holdfast.errors import Forbidden
 
 KEY_POLL_MS: Final = 500.0
