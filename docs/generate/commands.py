@@ -10,8 +10,8 @@ from typing import Any
 
 import typer
 
-from holdfast_cli.commands.servers import ServerCommand
 from holdfast_cli.program import program
+from holdfast_cli.separator import ServerCommand
 
 PAGE = Path(__file__).parents[1] / "reference" / "cli.md"
 MARKER = "<!-- The rest is generated from the help texts: python -m docs.generate.commands -->\n\n"

@@ -1,6 +1,6 @@
 """The ``holdfast`` command (``docs/reference/cli.md``).
 
-``program`` assembles the subcommands in ``commands``. ``job`` supervises the command that ``holdfast lock`` runs, and
+``program`` runs the subcommands in ``commands``. ``job`` supervises the command that ``holdfast lock`` runs, and
 ``bench`` generates load. The other modules parse options and format output.
 """
 
@@ -25,6 +25,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     if arguments is not None:
         return _run(list(arguments))
+    gc.freeze()  # The imported SDK is no garbage, so the collections during further imports need not scan it.
     restore_locale_variable()
     restore_sigchld()
     code = _run(sys.argv[1:])
@@ -40,11 +41,12 @@ def _run(arguments: list[str]) -> int:
     forbid_core_dumps()
     try:
         from .program import run_program  # noqa: PLC0415 - the extra 'cli' may not be installed
+
+        return run_program(arguments)
     except ModuleNotFoundError as error:
-        if error.name not in ("typer", "rich"):
+        if str(error.name).partition(".")[0] not in ("typer", "rich"):
             raise
         print(f"holdfast: the command line needs more packages: {install_command('cli')}", file=sys.stderr)
         return 78
     except KeyboardInterrupt:
         return SignalExitCode(signal.SIGINT)  # Exit without a traceback, as a running command does.
-    return run_program(arguments)

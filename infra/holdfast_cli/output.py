@@ -18,8 +18,6 @@ from typing import Annotated, Any, Final
 
 import msgspec
 import typer
-from rich.cells import cell_len
-from rich.console import Console
 
 from holdfast_common.protocol.redact import without_secrets
 
@@ -66,24 +64,26 @@ def print_json(value: object) -> None:
 def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print a table. Cells are never truncated to the terminal's width, because a partial token or key id is
     useless."""
+    from rich.cells import cell_len  # noqa: PLC0415 - slow to import, and many commands print no table
+    from rich.console import Console  # noqa: PLC0415 - as above
+
+    def pad(cell: str, width: int) -> str:
+        return cell + " " * (width - cell_len(cell))
+
     # This avoids rich's Table, which takes seconds for ten thousand rows.
     table = [[_as_displayed(str(cell)) for cell in row] for row in (columns, *rows)]
-    widths = [_column_width(column) for column in zip_longest(*table, fillvalue="")]
-    header, *lines = ("  ".join(map(_pad, row, widths)).rstrip() for row in table)
+    widths = [_column_width(map(cell_len, column)) for column in zip_longest(*table, fillvalue="")]
+    header, *lines = ("  ".join(map(pad, row, widths)).rstrip() for row in table)
     Console().out(header, style="bold", highlight=False)
     sys.stdout.writelines(f"{line}\n" for line in lines)
     sys.stdout.flush()
 
 
-def _column_width(column: Sequence[str]) -> int:
+def _column_width(cell_widths: Iterable[int]) -> int:
     """Return the width of the widest cell, leaving out very wide cells unless most of the column is that wide."""
-    widths = sorted(map(cell_len, column))
+    widths = sorted(cell_widths)
     limit = max(ALIGNED_CELLS_MAX, widths[(len(widths) - 1) // 2] * 5 // 4)
     return max(width for width in widths if width <= limit)
-
-
-def _pad(cell: str, width: int) -> str:
-    return cell + " " * (width - cell_len(cell))
 
 
 def printable(text: str | bytes) -> str:

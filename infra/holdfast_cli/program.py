@@ -1,42 +1,43 @@
-"""Assembles the subcommands, and converts the result or exception of a command into an exit code."""
+"""Runs a subcommand, and converts its result or exception into an exit code."""
 
 from __future__ import annotations
 
-import copy
 import io
+import re
 import signal
 import sys
+from functools import partial
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 import holdfast
 from holdfast_common.protocol.errors import HoldfastError
 from holdfast_common.protocol.redact import without_secrets
 
-from .commands import admin, contention, inspect, nodes, pipeline, records, servers, tenants
-from .commands.agent import agent
-from .commands.backup import backup
-from .commands.bench import bench
-from .commands.certs import certs
-from .commands.cluster import cluster
-from .commands.deadlocks import deadlocks
-from .commands.init import init
-from .commands.lock import lock
-from .commands.pools import pool
-from .commands.restore import restore
-from .commands.stats import stats
-from .commands.status import status
-from .commands.traces import traces
-from .commands.up import up
-from .commands.upgrade import upgrade
-from .commands.usage import usage
+from .commands.catalog import CATALOG, Commands, load
 from .exits import CommandError, Exit, SignalExitCode, Terminated, exit_code_for_error
 from .output import note, prepare_output
-from .separator import CommandRunner
+from .plain_arguments import parse_plain
+
+
+class _Program(TyperGroup):
+    """The top-level group, which imports only the subcommands that it runs or describes."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.commands = Commands()  # type: ignore[assignment]  # Typer only reads it
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if command := super().get_command(ctx, cmd_name):
+            _tidy_help(command)
+        return command
+
 
 program = typer.Typer(
     name="holdfast",
+    cls=_Program,
     help="Distributed locks with leases and fencing tokens, replicated and stored on disk.",
     no_args_is_help=True,
     add_completion=False,
@@ -59,68 +60,31 @@ def _options(
     pass
 
 
-LOCKS, ADMINISTRATION, SERVERS = "Locks", "Administration", "Servers"
-"""The section headings of the help output."""
-
-program.command(cls=CommandRunner, rich_help_panel=LOCKS)(lock)
-program.command(cls=CommandRunner, rich_help_panel=LOCKS)(inspect.steal)
-program.command(rich_help_panel=LOCKS)(pipeline.acquire)
-program.command(rich_help_panel=LOCKS)(pipeline.renew)
-program.command(rich_help_panel=LOCKS)(pipeline.release)
-program.command(rich_help_panel=LOCKS)(inspect.get)
-program.command(name="list", rich_help_panel=LOCKS)(inspect.list_)
-program.command(rich_help_panel=LOCKS)(inspect.check)
-program.command(name="break", rich_help_panel=LOCKS)(inspect.break_)
-program.command(rich_help_panel=LOCKS)(contention.top)
-program.command(rich_help_panel=LOCKS)(deadlocks)
-program.command(rich_help_panel=LOCKS)(traces)
-inspect.locks.command()(contention.history)
-inspect.locks.command()(records.lost)
-inspect.locks.command()(records.timeouts)
-program.add_typer(inspect.locks, name="locks", rich_help_panel=LOCKS)
-program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)
-program.command(rich_help_panel=SERVERS)(init)
-program.command(rich_help_panel=SERVERS)(status)
-program.add_typer(cluster, name="cluster", rich_help_panel=SERVERS)
-program.add_typer(pool, name="pool", rich_help_panel=SERVERS)
-program.command(rich_help_panel=SERVERS)(bench)
-servers.node.command()(nodes.token)
-servers.node.command()(nodes.remove)
-program.add_typer(servers.node, name="node", rich_help_panel=SERVERS)
-program.command(cls=servers.ServerCommand, rich_help_panel=SERVERS)(servers.router)
-program.add_typer(agent, name="agent", rich_help_panel=SERVERS)
-program.command(rich_help_panel=SERVERS)(certs)
-program.command(rich_help_panel=SERVERS)(upgrade)
-program.command(rich_help_panel=SERVERS)(backup)
-program.command(rich_help_panel=SERVERS)(restore)
-program.add_typer(tenants.tenant, name="tenant", rich_help_panel=ADMINISTRATION)
-program.add_typer(tenants.key, name="key", rich_help_panel=ADMINISTRATION)
-program.add_typer(admin.sessions, name="sessions", rich_help_panel=ADMINISTRATION)
-program.command(rich_help_panel=ADMINISTRATION)(admin.audit)
-program.command(rich_help_panel=ADMINISTRATION)(usage)
-program.command(rich_help_panel=ADMINISTRATION)(stats)
-
-
-def _program_for(arguments: list[str]) -> typer.Typer:
-    """Return a program with only the requested subcommand, if there is one, because building all of them is slow."""
-    requested_name = arguments[:1]
-    reduced = copy.copy(program)
-    reduced.registered_groups = [group for group in program.registered_groups if [group.name] == requested_name]
-    reduced.registered_commands = [
-        command
-        for command in program.registered_commands
-        if [command.name or getattr(command.callback, "__name__", None)] == requested_name
-    ]
-    return reduced if reduced.registered_groups or reduced.registered_commands else program
-
-
-def _hide_flag_types(command: Any) -> None:
-    """Keep the help from showing ``<bool>`` after flags, which take no value."""
+def _tidy_help(command: Any) -> None:
+    """Join the lines of each paragraph, which Typer would keep, and hide the type ``<bool>`` of flags."""
+    command.help = re.sub(r"(?<=\S)\n(?=\S)", " ", command.help or "")
     for parameter in command.get_params(typer.Context(command)):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
-    for subcommand in getattr(command, "commands", {}).values():
-        _hide_flag_types(subcommand)
+    if not isinstance(command, _Program):
+        for subcommand in getattr(command, "commands", {}).values():
+            _tidy_help(subcommand)
+
+
+def _run_command(arguments: list[str]) -> Any:
+    name, *words = arguments or [""]
+    entry = CATALOG.get(name)
+    if entry and entry.is_scripted and (values := parse_plain(function := load(entry.path), words)) is not None:
+        bound = entry.kind(name, callback=partial(function, **values), add_help_option=False)
+        try:
+            return bound([], prog_name="holdfast", standalone_mode=False)
+        except typer.BadParameter as error:
+            # The usage line needs the command's parameters.
+            error.ctx = typer.Context(Commands()[name], info_name=f"holdfast {name}")
+            raise
+    command = typer.main.get_command(program)
+    _tidy_help(command)
+    return command(arguments, prog_name="holdfast", standalone_mode=False)
 
 
 def _show_usage_error(error: typer.TyperException) -> None:
@@ -137,10 +101,7 @@ def _show_usage_error(error: typer.TyperException) -> None:
 def run_program(arguments: list[str]) -> int:
     prepare_output()
     try:
-        command = typer.main.get_command(_program_for(arguments))
-        _hide_flag_types(command)
-        code: int | None = command(arguments, prog_name="holdfast", standalone_mode=False)
-        return code or 0
+        return _run_command(arguments) or 0
     except typer.Exit as error:
         return error.exit_code
     except typer.TyperException as error:

@@ -1,4 +1,4 @@
-"""Checks the ``--`` that separates the arguments of ``holdfast`` from the command that it runs."""
+"""Separates the arguments of ``holdfast`` from those of the command or server that it runs."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ from typing import Any
 from typer.core import TyperCommand
 
 from .exits import SignalExitCode
+
+
+class ServerCommand(TyperCommand):
+    """A command that passes its arguments, including ``--help``, unparsed in ``ctx.args``."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.args = args
+        return args
 
 
 class CommandRunner(TyperCommand):

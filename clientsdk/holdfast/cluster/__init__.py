@@ -6,11 +6,27 @@ holdfast_shard`` and ``python -m holdfast_router`` and imports none of their cod
 
 from __future__ import annotations
 
+from importlib import import_module as _import_module
+from typing import TYPE_CHECKING
+
 from .forming import ClusterError, Shape
 from .guardian_client import Guardian
-from .local import LocalCluster
 from .server_process import ServerProcess
-from .status import ClusterStatus, GroupStatus, NodeStatus, fetch_status
+
+if TYPE_CHECKING:
+    from .local import LocalCluster
+    from .status import ClusterStatus, GroupStatus, NodeStatus, fetch_status
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import the larger modules on demand, because ``holdfast lock`` needs only the guardian."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(_import_module(".local" if name == "LocalCluster" else ".status", __name__), name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "ClusterError",

@@ -19,6 +19,8 @@ from holdfast_cli.output import Json, format_time, note, print_json, print_rows,
 from holdfast_common.protocol.admin.requests import HolderDetail, PastHoldDetail, SessionDetail, WaiterDetail
 from holdfast_common.protocol.text.metadata import metadata_bytes
 
+from ._parameters import Reason
+
 T = TypeVar("T")
 RATE_LIMIT_WAIT_S = 10.0
 """The longest time that a command waits for the tenant's rate limit."""
@@ -30,7 +32,6 @@ Tenant = Annotated[
     str, typer.Option("--tenant", metavar="ID", help="Tenant to act on. Defaults to the tenant of your API key.")
 ]
 TenantArgument = Annotated[str, typer.Argument(metavar="TENANT")]
-Reason = Annotated[str, typer.Option(help="Reason to send to the holder and to record in the audit log.")]
 
 sessions = typer.Typer(no_args_is_help=True, help="List or end the sessions of a tenant.")
 

@@ -29,8 +29,8 @@ from holdfast_common.protocol.admin.requests import (
 )
 from holdfast_common.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
 
+from ._parameters import Name, Prefix
 from .admin import Tenant, ask, format_owner
-from .inspect import Name, Prefix
 
 INTERVAL_S_MIN = 1.0
 """The shortest refresh interval. Every tenant is allowed at least one administrative request per second."""

@@ -13,8 +13,8 @@ from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_duration, format_time, note, print_json, print_rows
 from holdfast_common.protocol.admin.records import RECORDS_PER_PAGE_MAX, LockRecord, LockRecords, Outage
 
+from ._parameters import Prefix
 from .admin import Tenant, ask
-from .inspect import Prefix
 from .stats import describe_gap
 
 Name = Annotated[str, typer.Option(help="Show only the lock with exactly this name.")]

@@ -11,8 +11,8 @@ from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_duration, format_time, note, print_json, print_rows
 from holdfast_common.protocol.admin.traces import TRACES_SHOWN_MAX, SpanDetail, TraceDetail, TraceFilter, TraceOrder
 
+from ._parameters import Prefix
 from .admin import Tenant, ask
-from .inspect import Prefix
 from .records import Name
 
 

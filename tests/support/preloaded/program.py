@@ -43,7 +43,7 @@ def load() -> None:
     for name in MODULES:
         importlib.import_module(name)
     # Load the modules that commands import lazily. The output goes to /dev/null.
-    sys.modules["holdfast_cli.program"].run_program(["status", "--help"])
+    sys.modules["holdfast_cli.program"].run_program(["--help"])
     # Keep the garbage collector of each fork away from these objects, so that their memory stays shared.
     gc.collect()
     gc.freeze()
