@@ -36,7 +36,8 @@ async def explain_closed(
     state = "may stay closed" if closed_s is None else f"stays closed for up to {format_duration(closed_s * 1000)},"
     note(
         f"lock {name!r} {state} until its holder releases it or its lease expires. "
-        f"If the holder is dead, run: {shlex.join(['holdfast', 'break', name, *options])}"
+        "A job that used 'holdfast acquire' keeps working after that process has ended. "
+        f"If the holder's work has stopped, run: {shlex.join(['holdfast', 'break', name, *options])}"
     )
     return closed_s
 

@@ -10,7 +10,7 @@ import typer
 from holdfast_cli.durations import parse_seconds, parse_ttl
 
 from ._parameters import Name, Now, Reason
-from .lock import KILL_AFTER, KillAfter, run_under_lock
+from .lock import KILL_AFTER, KillAfter, Owner, run_under_lock
 
 
 def steal(
@@ -23,6 +23,7 @@ def steal(
     reason: Reason = "",
     now: Now = False,
     kill_after: KillAfter = KILL_AFTER,
+    owner: Owner = "",
 ) -> int:
     """Take the lock NAME from its holder, and run CMD while holding it.
 
@@ -38,5 +39,6 @@ def steal(
             command,
             ttl_s,
             parse_seconds(kill_after, "--kill-after"),
+            owner,
         )
     )

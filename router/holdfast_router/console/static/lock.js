@@ -43,7 +43,7 @@ function holders(scope, lock) {
   const rows = lock.holders.map((one) => ({
     key: String(one.token),
     cells: [
-      ownerOf(one) || "–",
+      ownerOf(one, { class: "own all" }) || "–",
       ...originCells(one),
       String(one.token),
       [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
