@@ -86,6 +86,20 @@ def _column_width(cell_widths: Iterable[int]) -> int:
     return max(width for width in widths if width <= limit)
 
 
+def table_width(table: Sequence[Sequence[str]]) -> int:
+    """Return the width of a table of ASCII cells with two spaces between its columns."""
+    return sum(max(map(len, column)) + 2 for column in zip(*table, strict=True)) - 2
+
+
+def fit_columns(table: list[tuple[str, ...]], optional: Sequence[str], width: int) -> list[tuple[str, ...]]:
+    """Drop the columns with the ``optional`` headings, in that order, until the table is at most ``width`` wide."""
+    for heading in optional:
+        if table_width(table) > width:
+            index = table[0].index(heading)
+            table = [row[:index] + row[index + 1 :] for row in table]
+    return table
+
+
 def printable(text: str | bytes) -> str:
     """Replace unprintable characters, so that names and metadata from clients cannot control the terminal.
 

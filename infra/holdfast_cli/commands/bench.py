@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 from rich.console import Console
-from rich.table import Table
+from rich.table import Column, Table
 
 from holdfast_cli import credentials, durations
 from holdfast_cli.bench import BenchFailed, Mode, Report, Spec, measure
@@ -48,7 +48,7 @@ def bench(
 
 
 def _print_report(report: Report) -> None:
-    table = Table(box=None, pad_edge=False, show_header=False)
+    table = Table(Column(overflow="fold"), Column(overflow="fold"), box=None, pad_edge=False, show_header=False)
     spec, cpu, machine = report.spec, report.cpu_us_per_cycle, report.machine
     table.add_row("load", f"{spec.mode}, {spec.concurrency} at once from {spec.processes} process(es)")
     table.add_row("cycles", f"{report.cycles_per_s:,.0f}/s ({report.cycles:,} in {spec.seconds:g} s)")

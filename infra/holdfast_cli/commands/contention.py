@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import textwrap
 import time
 from collections.abc import Sequence
 from typing import Annotated
 
 import typer
+from rich.cells import cell_len
 from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
@@ -19,7 +21,16 @@ from holdfast.errors import OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast_cli.durations import parse_seconds
 from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.integers import integer
-from holdfast_cli.output import Json, format_duration, format_time, print_json, print_rows, printable
+from holdfast_cli.output import (
+    Json,
+    fit_columns,
+    format_duration,
+    format_time,
+    print_json,
+    print_rows,
+    printable,
+    table_width,
+)
 from holdfast_common.protocol.admin.requests import (
     ContendedList,
     ContendedLock,
@@ -34,6 +45,8 @@ from .admin import Tenant, ask, format_owner
 
 INTERVAL_S_MIN = 1.0
 """The shortest refresh interval. Every tenant is allowed at least one administrative request per second."""
+TEXT_CELLS_MIN = 24
+"""The width that the screen of ``holdfast top`` keeps for a lock's name and holder."""
 
 _CALLER_COLUMNS = ("key", "key name", "address", "client", "process")
 _TOP_COLUMNS = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
@@ -167,17 +180,27 @@ async def _refresh_forever(admin: Admin, tenant: str, prefix: str, limit: int, i
                 warning = f"not up to date: {error}"
 
 
-def _screen(sample: ContendedList, sampled_s: float, warning: str) -> Group:
+def _top_table(locks: Sequence[ContendedLock], width: int) -> Table:
+    """Fit the locks into ``width`` without cutting a word: names wrap, and holders lose their last words."""
+    rows = [_TOP_COLUMNS, *(tuple(printable(str(cell)) for cell in _top_row(each)) for each in locks)]
+    numbers = fit_columns([row[1:-1] for row in rows], ("busy", "waits", "waited", "held for"), width - TEXT_CELLS_MIN)
+    text_width = max(width - table_width(numbers), TEXT_CELLS_MIN) - 4  # Two gaps separate it from the numbers.
+    name_width = min(max(cell_len(row[0]) for row in rows), text_width * 3 // 5)
     table = Table(box=None, pad_edge=False, header_style="reverse", expand=True)
-    for column in _TOP_COLUMNS:
-        if column in ("name", "holder"):
-            table.add_column(column, no_wrap=True, ratio=2 if column == "name" else 3)
-        else:
-            table.add_column(column, no_wrap=True, justify="right")
-    for contended in sample.locks:
-        table.add_row(
-            *(Text(printable(str(cell))) for cell in _top_row(contended)), style="" if contended.lock.waiters else "dim"
+    table.add_column("name", width=name_width, overflow="fold")
+    for heading in numbers[0]:
+        table.add_column(heading, no_wrap=True, justify="right")
+    table.add_column("holder", ratio=1, overflow="fold")
+    for contended, row, cells in zip(locks, rows[1:], numbers[1:], strict=True):
+        holder = textwrap.shorten(
+            row[-1], text_width - name_width, placeholder=" ...", break_long_words=False, break_on_hyphens=False
         )
+        table.add_row(*map(Text, (row[0], *cells, holder)), style="" if contended.lock.waiters else "dim")
+    return table
+
+
+def _screen(sample: ContendedList, sampled_s: float, warning: str) -> Group:
+    table = _top_table(sample.locks, Console().width)
     title = Text.assemble(
         (sample.tenant, "bold"), f": contention in the last minute, {format_time(int(1000 * sampled_s))}"
     )
