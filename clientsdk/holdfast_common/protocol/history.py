@@ -310,6 +310,7 @@ class FindRecords(Query, array_like=True, frozen=True, tag=9):
     limit: Count
     prefix: str = ""
     key: str = ""
+    """The whole key or, for traces, a start of it with at least ``SHORT_ID_CHARS`` characters."""
     after: Position | None = None
     oldest_first: bool = False
 

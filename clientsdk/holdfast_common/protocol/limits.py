@@ -339,6 +339,8 @@ HISTORY_QUEUE_BYTES: Final = 4 << 20
 """The size of the reports that a server keeps, and of the requests that a node keeps for its recorder."""
 HISTORY_RECORD_BYTES: Final = 256 << 10
 """The size of the records in one report."""
+SHORT_ID_CHARS: Final = 8
+"""The fewest leading digits that may stand for a trace id or session id. The console shortens ids to this length."""
 HISTORY_TRACES_MAX: Final = 20
 HISTORY_RECORDS_MAX: Final = 200
 """The number of a tenant's records of one kind in one report: for traces, and for all other kinds."""

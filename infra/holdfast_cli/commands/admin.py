@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import string
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Annotated, Any, Final, TypeVar
 
@@ -17,6 +18,7 @@ from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.integers import integer
 from holdfast_cli.output import Json, format_time, note, print_json, print_rows, printable
 from holdfast_common.protocol.admin.requests import HolderDetail, PastHoldDetail, SessionDetail, WaiterDetail
+from holdfast_common.protocol.limits import SESSION_ID_BYTES, SHORT_ID_CHARS
 from holdfast_common.protocol.text.metadata import metadata_bytes
 
 from ._parameters import Reason
@@ -105,14 +107,26 @@ def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
 
 @sessions.command()
 def end(
-    session: Annotated[str, typer.Argument(metavar="SESSION", help="Session id (32 hexadecimal digits).")],
+    session: Annotated[str, typer.Argument(metavar="SESSION", help="Session id, or at least its first 8 digits.")],
     tenant: Tenant = "",
     reason: Reason = "",
 ) -> int:
     """End a session, whichever process owns it. Its locks pass to the next waiters."""
+    if SHORT_ID_CHARS <= len(session) < 2 * SESSION_ID_BYTES and set(session) <= set(string.hexdigits):
+        session = _complete_session_id(session.lower(), tenant)
     ask(lambda admin: admin.end_session(session, tenant, reason=reason))
     note("the session's owner was notified: the locks are free once it releases them or its lease expires")
     return Exit.OK
+
+
+def _complete_session_id(start: str, tenant: str) -> str:
+    """Return the id of the only session that starts with these digits."""
+    ids = {each.session for each in fetch_all(lambda admin: admin.sessions(tenant)) if each.session.startswith(start)}
+    if not ids:
+        raise CommandError(Exit.NO, f"no session's id starts with {start}")
+    if len(ids) > 1:
+        raise CommandError(Exit.USAGE, f"{len(ids)} sessions' ids start with {start}: see 'holdfast sessions list'")
+    return ids.pop()
 
 
 def audit(

@@ -21,7 +21,10 @@ def traces(
     tenant: Tenant = "",
     name: Name = "",
     trace_id: Annotated[
-        str, typer.Option("--id", metavar="ID", help="Show the spans of this trace id or request id, of any age.")
+        str,
+        typer.Option(
+            "--id", metavar="ID", help="Show the spans of this request id or trace id (8 digits suffice), of any age."
+        ),
     ] = "",
     waited: Annotated[bool, typer.Option("--waited", help="Show only requests that waited for a lock.")] = False,
     failed: Annotated[bool, typer.Option("--failed", help="Show only requests that were rejected.")] = False,

@@ -24,7 +24,7 @@ from holdfast_common.protocol.admin.traces import (
 )
 from holdfast_common.protocol.errors import Conflict
 from holdfast_common.protocol.history import FindRecords, Position, RecordKind, RecordPage
-from holdfast_common.protocol.limits import HISTORY_TRACES_MAX, NAME_BYTES_MAX, SLOW_MS, TOKEN_MAX
+from holdfast_common.protocol.limits import HISTORY_TRACES_MAX, NAME_BYTES_MAX, SHORT_ID_CHARS, SLOW_MS, TOKEN_MAX
 from holdfast_common.protocol.records import (
     HOLDER,
     HOLDER_LOCK,
@@ -61,7 +61,7 @@ class TraceQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     id: Annotated[str, Meta(max_length=ID_CHARS_MAX)] = ""
-    """A trace id or a request id."""
+    """A request id, a trace id, or at least the first ``SHORT_ID_CHARS`` digits of a trace id."""
     span: Annotated[str, Meta(max_length=16)] = ""
     """The root span id, which selects one of several requests with the same ``id``."""
     lock: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
@@ -249,7 +249,8 @@ def _has_root(trace: FoundTrace, span: str) -> bool:
 
 def _matches(trace: FoundTrace, query: TraceQuery, prefix: str) -> bool:
     stored = trace.stored
-    if query.id and query.id not in (trace.trace_id, stored.request_id):
+    has_trace_id = len(query.id) >= SHORT_ID_CHARS and trace.trace_id.startswith(query.id)
+    if query.id and not has_trace_id and query.id != stored.request_id:
         return False
     if (query.only == "waited" and not stored.contended) or (query.only == "failed" and not _has_failed(stored)):
         return False

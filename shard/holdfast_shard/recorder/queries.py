@@ -19,6 +19,7 @@ from holdfast_common.protocol.history import (
     Owner,
     Point,
     Record,
+    RecordKind,
     RecordPage,
     Series,
     Step,
@@ -26,7 +27,7 @@ from holdfast_common.protocol.history import (
     decode_point,
     top_contended,
 )
-from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX
+from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX, SHORT_ID_CHARS
 
 from . import integrity, retention
 from .coverage import Coverage
@@ -151,7 +152,9 @@ def _select_records(query: FindRecords) -> tuple[str, dict[str, object]]:
         conditions.append("substr(CAST(name AS BLOB), 1, length(:prefix)) = :prefix")
         values["prefix"] = query.prefix.encode()
     if query.key:
-        conditions += ["key = :key", "key != ''"]
+        is_start = len(query.key) >= SHORT_ID_CHARS and {*query.kinds} <= {RecordKind.TRACE, RecordKind.SAMPLED_TRACE}
+        # Trace ids are hexadecimal, so "g" comes after all their digits.
+        conditions += ["key >= :key AND key < :key || 'g'" if is_start else "key = :key", "key != ''"]
         values["key"] = query.key
     if query.after is not None:
         conditions.append(f"(at, writer, change) {'>' if query.oldest_first else '<'} (:at, :writer, :change)")
