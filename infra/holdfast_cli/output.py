@@ -94,7 +94,7 @@ def table_width(table: Sequence[Sequence[str]]) -> int:
 def fit_columns(table: list[tuple[str, ...]], optional: Sequence[str], width: int) -> list[tuple[str, ...]]:
     """Drop the columns with the ``optional`` headings, in that order, until the table is at most ``width`` wide."""
     for heading in optional:
-        if table_width(table) > width:
+        if heading in table[0] and table_width(table) > width:
             index = table[0].index(heading)
             table = [row[:index] + row[index + 1 :] for row in table]
     return table
