@@ -298,3 +298,19 @@ def test_slow_disk_of_several_nodes_of_a_machine_takes_one_line(monkeypatch, cap
         "machine a with nodes 1 and 3 has a slow disk: syncs take 300 ms (p99)",
         "node 2 has a slow disk: syncs take 120 ms (p99)",
     ]
+
+
+@pytest.mark.parametrize("terminal", ["xterm", "dumb"])
+@pytest.mark.parametrize("width", [30, 80])
+@pytest.mark.parametrize(("nodes", "options"), [(6, []), (6, ["--details"]), (None, [])])
+def test_narrow_terminal_cuts_no_number(nodes, options, width, terminal, monkeypatch, capfd):
+    given = large_status()
+    told_of(replace(given, nodes=given.nodes[:nodes]), monkeypatch, capfd)
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", str(width))
+    monkeypatch.setenv("TERM", terminal)
+    run_program(["status", *options])
+    shown = capfd.readouterr().out
+    rows = [line for line in shown.splitlines() if " 25000 " in line]
+    assert "…" not in shown
+    assert {(len(row) > 80, "@" in row) for row in rows} == {(bool(options), bool(options))}

@@ -282,3 +282,10 @@ def test_abandoned_query_is_skipped_but_a_late_report_is_stored(store: Store) ->
         store.series()
     store.waited_s = 0
     assert store.operations() == 1
+
+
+def test_only_traces_are_found_by_the_start_of_their_key(store: Store) -> None:
+    keys = ["0123abcc" + "f" * 24, "0123abcd" + "f" * 24, "0123abce" + "0" * 24]
+    store.add(Record(kind, 1, START_MS, b"", key, key) for key in keys for kind in (TRACE, USAGE))
+    assert store.names(TRACE, key="0123abcd") == store.names(TRACE, key=keys[1]) == [keys[1]]
+    assert store.names(TRACE, key="0123abc") == store.names(USAGE, key="0123abcd") == []
