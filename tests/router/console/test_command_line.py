@@ -31,8 +31,8 @@ def test_owner_is_shown_whole_and_as_text(browser, key, run, tmp_path):
     browser.one("main td", owner)
     browser.one("main a", "staging").click()
     assert browser.some_rows("Holders")[0]["Owner"] == owner
-    assert browser.texts("main td b, main a[href*='ci.example']") == []
-    is_whole = "return [...document.querySelectorAll('td .own')].every((one) => one.scrollHeight <= one.clientHeight)"
+    assert browser.texts("main tr b, main a[href*='ci.example']") == []
+    is_whole = "return [...document.querySelectorAll('tr .own')].every((one) => one.scrollHeight <= one.clientHeight)"
     for size, theme in ((PHONE, "dark"), (DESKTOP, "light")):
         browser.look(size, theme)
         assert browser.execute_script(is_whole)

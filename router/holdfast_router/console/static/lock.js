@@ -43,7 +43,7 @@ function holders(scope, lock) {
   const rows = lock.holders.map((one) => ({
     key: String(one.token),
     cells: [
-      ownerOf(one, { class: "own all" }) || "–",
+      ownerOf(one, { class: "own all" }) || "–", // Not clipped, because a job's URL ends with its number.
       ...originCells(one),
       String(one.token),
       [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
@@ -68,7 +68,7 @@ function queue(scope, lock, waiters) {
   const rows = waiters.map((one, at) => ({
     key: String(at),
     cells: [
-      own(`${at + 1}. ${one.metadata}`), ...originCells(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
+      own(`${at + 1}. ${one.metadata}`, { title: one.metadata }), ...originCells(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
     ],
   }));
   const columns = [["Owner", "aligned"], ...ORIGIN, ["Waiting for", "figure"], ["Mode"], ["Session"]];
@@ -101,7 +101,7 @@ function endedHolds(scope, past) {
     key: String(one.token),
     values: { ...one, ended_ms: -one.ago_ms },
     cells: [
-      one.metadata ? own(one.metadata) : "–",
+      one.metadata ? own(one.metadata, { title: one.metadata }) : "–",
       ...originCells(one),
       String(one.token),
       since(scope.kept.readAt - one.ago_ms),
