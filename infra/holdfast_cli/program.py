@@ -74,7 +74,9 @@ def _tidy_help(command: Any) -> None:
 def _run_command(arguments: list[str]) -> Any:
     name, *words = arguments or [""]
     entry = CATALOG.get(name)
-    if entry and entry.is_scripted and (values := parse_plain(function := load(entry.path), words)) is not None:
+    # Import outside Typer, which would turn Ctrl-C into an exit code after which a calling script continues.
+    function: Any = entry and load(entry.path)
+    if entry and entry.is_scripted and (values := parse_plain(function, words)) is not None:
         bound = entry.kind(name, callback=partial(function, **values), add_help_option=False)
         try:
             return bound([], prog_name="holdfast", standalone_mode=False)
