@@ -79,6 +79,11 @@ class Metrics:
             "Operations by `tenant` and `outcome`: `admitted`, `overloaded`, or over the quota `rate` or `in_flight`",
         )
         counter(
+            "tenant.rate_charged",
+            self._observe_charges,
+            "Operations charged to the quota `rate`, including the cost of lists, notifications and large reads",
+        )
+        counter(
             "tenant.refusals",
             self._observe_refusals,
             "Operations that routers rejected or could not finish, by `reason`",
@@ -159,8 +164,7 @@ class Metrics:
 
     def _tenants(self) -> Iterator[tuple[int, Tenant]]:
         """Yield the tenants that have sent requests to this router, or that use a quota."""
-        # The counts are copied, because metrics are collected in another thread.
-        for tenant_number in dict.fromkeys([*self._limiter.counts.copy(), *self._users()]):
+        for tenant_number in dict.fromkeys([*self._limiter.tenants(), *self._users()]):
             tenant = self._directory.tenants.get(tenant_number)
             if tenant is not None:
                 yield tenant_number, tenant
@@ -169,6 +173,11 @@ class Metrics:
         for tenant_number, tenant in self._tenants():
             for outcome, operations in list(self._limiter.counts.get(tenant_number, {}).items()):
                 yield Observation(operations, {"tenant": tenant.id, "outcome": outcome})
+
+    def _observe_charges(self) -> Observations:
+        for tenant_number, tenant in self._tenants():
+            if charged := self._limiter.charged(tenant_number):
+                yield Observation(charged, {"tenant": tenant.id})
 
     def _observe_refusals(self) -> Observations:
         meters = self._directory.meters

@@ -7,7 +7,7 @@ append fields with defaults. Times are Unix milliseconds, and a range includes i
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
 from typing import Annotated, Any, Final
 
@@ -36,6 +36,9 @@ TO_WAITS: Final = 2
 # Points.
 
 ADMITTED, GRANTS, TIMEOUTS = "admitted", "grants", "timeouts"
+SURCHARGED, UNCHARGED = "surcharged", "uncharged"
+"""The amounts by which a router's charges to the rate were above or below ``ADMITTED``. Routers up to 0.8.0 report
+neither, so their operations count as one each in any sum of points."""
 REFUSED, LOST, DROPPED = "refused.", "lost.", "dropped."
 """The prefixes of the counts by cause, by ``Reason`` and by :class:`RecordKind`, each in lower case."""
 REQUEST, WAIT, HOLD = "request", "wait", "hold"
@@ -56,7 +59,7 @@ class Point(Struct, array_like=True, omit_defaults=True):
     """The highest use of the quotas. In a report, it is the use in the source's groups at the end of the round."""
     contended: dict[str, Contention] = {}
     peak_rate: float = 0
-    """The most admitted operations per second in one round, over all routers. Recorders set it, but not in 0.7.0."""
+    """The highest charge per second in one round, over all routers. Recorders set it, but not in 0.7.0."""
 
     def add(self, other: Point) -> None:
         """Add the activity of another period or source."""
@@ -70,6 +73,11 @@ class Point(Struct, array_like=True, omit_defaults=True):
         if other.contended:
             add_contention(self.contended, other.contended)
             self.contended = most_contended(self.contended)
+
+
+def rate_charge(counts: Mapping[str, float]) -> float:
+    """Return what the quota ``rate`` was charged, given the counts of a point or their rates."""
+    return max(counts.get(ADMITTED, 0) + counts.get(SURCHARGED, 0) - counts.get(UNCHARGED, 0), 0)
 
 
 def _add_counts(counts: dict[Any, int], more: dict[Any, int]) -> None:
@@ -286,7 +294,7 @@ class Series(Struct, array_like=True, frozen=True):
     through_ms: int
     """The end of the latest round, or 0 if the sources have stopped reporting."""
     peak_rate: float | None = None
-    """The highest rate of admitted operations in the steps, or None from a recorder of 0.7.0."""
+    """The highest charge per second in the steps, or None from a recorder of 0.7.0."""
 
 
 class FindRates(Query, array_like=True, frozen=True, tag=8):

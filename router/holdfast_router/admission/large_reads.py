@@ -33,8 +33,11 @@ class LargeReads:
         self.buckets: dict[int, TokenBucket] = {}
         """The token bucket of each tenant. One token is one byte, and a tenant without an entry has a full bucket."""
 
-    def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> None:
-        """Deduct a response of ``size`` bytes from the tenant's token bucket for reads, which may become negative."""
+    def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> float:
+        """Deduct a response of ``size`` bytes from the tenant's token bucket for reads, which may become negative.
+
+        Return the number of operations that would use the same part of the tenant's rate.
+        """
         rate, burst = _rate_and_burst(quotas)
         bucket = self.buckets.get(tenant)
         if bucket is None:
@@ -42,6 +45,7 @@ class LargeReads:
             bucket = self.buckets[tenant] = TokenBucket(rate, burst, now)
         bucket.set_quota(rate, burst, now)
         bucket.tokens -= size
+        return size * quotas.rate / rate
 
     def refusal(self, tenant: int, quotas: Quotas, now: float) -> Throttled | None:
         """Return the error for a read of this tenant, or None if it may read."""

@@ -66,7 +66,19 @@ class Chart(Struct, frozen=True):
     note: str
     """The reason why the history could not be read, or an empty string."""
     peak_rate: float | None
-    """The highest rate of admitted operations in one round, or None if it is unknown."""
+    """The highest use of the quota ``rate`` in one round, or None if it is unknown."""
+    rate_quota: list[float | None]
+    """The use of the quota ``rate``."""
+
+
+class Rates(NamedTuple):
+    """A tenant's operations per second in the latest round."""
+
+    by_outcome: dict[str, float]
+    charged: float | None
+
+
+UNKNOWN_RATES: Final = Rates({}, None)
 
 
 class Activity:
@@ -74,13 +86,13 @@ class Activity:
         self._recorders = recorders
         self._stats = stats
 
-    async def rates(self, caller: int, owners: list[Owner]) -> list[dict[str, float]] | None:
+    async def rates(self, caller: int, owners: list[Owner]) -> list[Rates] | None:
         """Return each tenant's operations per second in the latest round, or None if they are unknown."""
         try:
             found = await self._recorders.query(FindRates(caller, owners), list[dict[str, float]])
         except (Conflict, Overloaded, Throttled, Unavailable):
             return None
-        return [_outcomes(rates) for rates in found]
+        return [Rates(_outcomes(rates), history.rate_charge(rates)) for rates in found]
 
     async def chart(self, scope: Scope, name: RangeName | None, since_ms: int, until_ms: int, now_ms: int) -> Chart:
         """Return the chart from ``since_ms`` on if that is given, and otherwise that of the named range."""
@@ -118,6 +130,9 @@ def _chart(
     by_time = {point.at_ms: point for point in points}
     steps = [by_time.get(at_ms) for at_ms in times]
     gaps = gaps_of(series)
+    charges = {step.at_ms: history.rate_charge(step.point.counts) for step in series.steps}
+    # The peak of a recorder of 0.8.0 counts only operations, so it can be below the mean charge of a step.
+    highest_mean = 1000 * max(charges.values(), default=0) / series.step_ms
 
     def column(value: Callable[[StatsPoint], T | None]) -> list[T | None]:
         return [None if point is None else value(point) for point in steps]
@@ -141,7 +156,8 @@ def _chart(
         contended=contended_of(series),
         gaps=gaps,
         note=note,
-        peak_rate=series.peak_rate,
+        peak_rate=None if series.peak_rate is None else max(series.peak_rate, highest_mean),
+        rate_quota=column(lambda point: 1000 * charges[point.at_ms] / point.covered_ms),
     )
 
 

@@ -44,7 +44,7 @@ from ..operations.requests import BaseRequest, Prefix
 from ..peers import Peers
 from ..sdk.connection import ClientConnection
 from ..status import Amounts, ClusterStatus, GroupStats
-from .activity import Activity, Chart, RangeName
+from .activity import UNKNOWN_RATES, Activity, Chart, RangeName
 from .connections import ClusterConnections, ConnectionQuery
 from .health import Health
 from .recipes import FINDERS, Recipe, jobs_response, queues_response
@@ -133,6 +133,8 @@ class TenantActivity(Struct, frozen=True):
     """The use of the quota ``held``, which unlike the locks in ``used`` includes marks."""
     has_rates: bool = False
     """Whether ``recent`` is known. It comes from the history."""
+    rate_quota: float | None = None
+    """The use of the quota ``rate``, in which unlike in ``recent`` each operation counts with its cost."""
 
 
 class TenantUse(Struct, frozen=True):
@@ -140,6 +142,7 @@ class TenantUse(Struct, frozen=True):
     used: Amounts | None
     recent: dict[str, float]
     held_quota: int | None = None
+    rate_quota: float | None = None
 
 
 class TenantsActivity(Struct, frozen=True):
@@ -245,7 +248,8 @@ class Console:
             self._usage([tenant.number]), self._activity.rates(caller.tenant, [owner_of(tenant)])
         )
         used, held_quota = usage.get(tenant.number, (None, None))
-        return json_of(TenantActivity(info, used, rates[0] if rates else {}, chart, coverage, held_quota, bool(rates)))
+        recent, charged = rates[0] if rates else UNKNOWN_RATES
+        return json_of(TenantActivity(info, used, recent, chart, coverage, held_quota, bool(rates), charged))
 
     async def _chart(self, scope: Scope, query: _RangeQuery, coverage: Coverage) -> Chart | None:
         if not (query.range or query.since_ms or query.until_ms):
@@ -358,9 +362,9 @@ class Console:
             self._usage([number for number, _ in owners]), self._activity.rates(caller.tenant, owners)
         )
         rows = []
-        for tenant, recent in zip(page.tenants, rates or [{} for _ in owners], strict=True):
+        for tenant, (recent, charged) in zip(page.tenants, rates or [UNKNOWN_RATES] * len(owners), strict=True):
             used, held_quota = usage.get(tenant.number, (None, None))
-            rows.append(TenantUse(tenant, used, recent, held_quota))
+            rows.append(TenantUse(tenant, used, recent, held_quota, charged))
         return json_of(TenantsActivity(rows, page.cursor, self._routers.history_coverage(operator=True), bool(rates)))
 
     async def _get_cluster(self, request: Request) -> ASGIApp:

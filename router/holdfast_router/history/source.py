@@ -14,7 +14,7 @@ from holdfast_common.servers.telemetry.histogram import BOUNDS_S, Durations
 from ..admission.limiter import ADMITTED, RateLimiter
 from ..admission.meters import Meters
 
-_NAMES: Final = (history.ADMITTED, *(history.REFUSED + cause for cause in ROUTER_FAILURE_CAUSES))
+_NAMES: Final = (history.ADMITTED, history.SURCHARGED, *(history.REFUSED + cause for cause in ROUTER_FAILURE_CAUSES))
 _ZEROS: Final = (0,) * (len(_NAMES) + len(BOUNDS_S) + 1)
 
 
@@ -39,7 +39,7 @@ class RouterSource:
     def _read(self, tenant: int) -> tuple[int, ...]:
         admitted, requests = self._limiter.counts.get(tenant, {}).get(ADMITTED, 0), self._requests.get(tenant)
         buckets = _ZEROS[len(_NAMES) :] if requests is None else requests.counts
-        return admitted, *self._meters.refusals(tenant).values(), *buckets
+        return admitted, self._limiter.charged(tenant) - admitted, *self._meters.refusals(tenant).values(), *buckets
 
     def forget(self, tenants: Iterable[int]) -> None:
         for tenant in tenants:
@@ -47,6 +47,8 @@ class RouterSource:
 
 
 def _point_of(increases: list[int]) -> Point:
-    counts = {name: count for name, count in zip(_NAMES, increases, strict=False) if count > 0}
+    changes = dict(zip(_NAMES, increases, strict=False))
+    changes[history.UNCHARGED] = -changes[history.SURCHARGED]
+    counts = {name: count for name, count in changes.items() if count > 0}
     buckets = {index: count for index, count in enumerate(increases[len(_NAMES) :]) if count > 0}
     return Point(counts, {history.REQUEST: buckets} if buckets else {})

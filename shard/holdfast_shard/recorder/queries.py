@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import Final
 
 from holdfast_common.protocol.history import (
-    ADMITTED,
     Contention,
     FindOwners,
     FindPoints,
@@ -25,6 +24,7 @@ from holdfast_common.protocol.history import (
     Step,
     add_contention,
     decode_point,
+    rate_charge,
     top_contended,
 )
 from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX, SHORT_ID_CHARS
@@ -81,11 +81,11 @@ def find_points(db: sqlite3.Connection, query: FindPoints, now_ms: int) -> Serie
 
 def _peak_rate(rows: Iterable[tuple[int, Point]], tier_ms: int) -> float:
     """Return the highest rate of a round or a step in one tier."""
-    admitted: Counter[int] = Counter()
+    charged: defaultdict[int, float] = defaultdict(float)
     peak_rate = 0.0
     for at_ms, point in rows:
-        admitted[at_ms] += point.counts.get(ADMITTED, 0)
-        peak_rate = max(peak_rate, point.peak_rate, 1000 * admitted[at_ms] / tier_ms)
+        charged[at_ms] += rate_charge(point.counts)
+        peak_rate = max(peak_rate, point.peak_rate, 1000 * charged[at_ms] / tier_ms)
     return peak_rate
 
 

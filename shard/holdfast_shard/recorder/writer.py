@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.history import (
-    ADMITTED,
     Owner,
     Point,
     Record,
@@ -23,6 +22,7 @@ from holdfast_common.protocol.history import (
     Write,
     decode_point,
     decode_span,
+    rate_charge,
 )
 
 from . import integrity
@@ -46,8 +46,8 @@ class _Round:
         if point.use is not None and span.to_ms % span.round_ms == 0:
             held, waiters, sessions, quota = map(add, self.uses.get(tenant, (0, 0, 0, 0)), point.use)
             point.use = self.uses[tenant] = held, waiters, sessions, quota
-        if admitted := point.counts.get(ADMITTED):
-            rate = 1000 * admitted / max(span.to_ms - span.from_ms, span.round_ms)
+        if charged := rate_charge(point.counts):
+            rate = 1000 * charged / max(span.to_ms - span.from_ms, span.round_ms)
             point.peak_rate = self.rates[tenant] = self.rates.get(tenant, 0) + rate
 
 

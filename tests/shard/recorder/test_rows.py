@@ -64,6 +64,15 @@ def test_peak_rate_of_a_round_that_two_writers_share_does_not_fall_in_a_longer_r
     assert peaks_by_tier(store) == [100, 100, 100]
 
 
+def test_peak_rate_sums_the_charges_of_new_routers_and_the_operations_of_older_ones(store: Store) -> None:
+    store.report(1, {1: Point({"surcharged": 700})}, "router watched")
+    store.report(1, {1: Point({"admitted": 5000, "uncharged": 4900})}, "router stalled")
+    store.report(1, admitted(200), "router older")
+    assert peaks_by_tier(store) == [100, 100, 100]
+    store.report(3 * DAY_MS // ROUND_MS, {})
+    assert store.series().peak_rate == 100
+
+
 def test_round_that_repeats_after_the_clock_was_set_back_does_not_double_the_use(store: Store) -> None:
     for number in (1, 2, 1):
         store.report(number, {1: Point(use=(5, 0, 0, 5))}, "node 1")

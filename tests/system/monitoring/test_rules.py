@@ -269,6 +269,17 @@ def test_processes_of_one_service_raise_the_same_alerts_as_single_processes(tmp_
 
 
 @needs("promtool")
+def test_rate_use_sums_the_charges_of_new_routers_and_the_operations_of_older_ones(tmp_path: Path) -> None:
+    series = {
+        'holdfast_tenant_quota{quota="rate"}': "100+0x5",
+        'holdfast_tenant_rate_charged_total{instance="new"}': "0+3900x5",
+        'holdfast_admission_operations_total{instance="new",outcome="admitted"}': "0+600x5",
+        'holdfast_admission_operations_total{instance="older",outcome="admitted"}': "0+600x5",
+    }
+    check_rules(tmp_path, rule_file(), series, gives("sum(tenant_quota:holdfast_used:ratio)", 4, 0.75))
+
+
+@needs("promtool")
 def test_servers_down_counts_services_and_single_processes(tmp_path: Path) -> None:
     labels = f'namespace="locks",{NODE},instance='
     series = {f'up{{{labels}"{host}"}}': values for host, values in {"a": "1 1", "b": "1 0"}.items()}

@@ -34,11 +34,13 @@ function refusalSeries({ totals }, rate) {
 function operationCharts(found, quotas) {
   const rate = (pick) => found.rates.map((rates) => rates && pick(rates));
   const admitted = { name: "Operations", kind: "main", values: rate((rates) => summed(rates).admitted) };
+  const differs = found.rate_quota?.some((value, at) => value !== admitted.values[at]);
+  const operations = differs ? [{ name: "charged", kind: "other", values: found.rate_quota }, { ...admitted, name: "admitted" }] : [admitted];
   const refused = refusalSeries(found, rate);
   const reason = refusals(found.totals).length === 1 ? `: ${refused[0].name}` : " per second";
   const failures = [{ name: "lost", kind: "bad", values: found.losses }, { name: "timeouts", kind: "warn", values: found.timeouts }];
   return [
-    { title: "Operations per second", unit: RATE, series: [admitted], limit: quotas.rate },
+    { title: "Operations per second", unit: RATE, series: operations, limit: quotas.rate },
     { title: `Refused${reason}`, unit: RATE, series: refused, isBars: true },
     { title: `Lost locks and timeouts per ${elapsed(found.step_ms)}`, unit: COUNT, series: failures, isBars: true },
   ];

@@ -12,7 +12,7 @@ import { keys } from "./keys.js";
 import { lock } from "./lock.js";
 import { locks } from "./locks.js";
 import { losses } from "./losses.js";
-import { partial, summed } from "./outcomes.js";
+import { partial, rateUse, summed } from "./outcomes.js";
 import { overview } from "./overview.js";
 import { period } from "./period.js";
 import { quotas } from "./quotas.js";
@@ -218,7 +218,7 @@ function header(page, scope) {
 /** Return the summary of the tenant's current activity, which appears at the top of each of its pages. */
 function summary(scope) {
   const { used, held_quota, tenant, recent, has_rates, coverage } = scope.activity;
-  const { admitted = null, refused = null, timeouts = null } = has_rates ? summed(recent) : {};
+  const { refused = null, timeouts = null } = has_rates ? summed(recent) : {};
   // Marks are not locks, but they use the same quota.
   const share = (value, counted, limit) => `${counted > value ? ` + ${about(counted - value)} marks,` : ""} of ${about(limit)}`;
   const figure = (name, value, limit, kind, counted = value) =>
@@ -231,7 +231,7 @@ function summary(scope) {
     );
   const [held, waiting, sessions] = used ?? [null, null, null];
   const figures = [
-    figure("Operations/s", admitted, tenant.quotas.rate),
+    figure("Operations/s", has_rates ? rateUse(scope.activity) : null, tenant.quotas.rate),
     figure("Refused/s", refused, null, refused ? "bad" : null),
     figure("Timeouts/s", timeouts, null, timeouts ? "bad" : null),
     figure("Locks held", held, tenant.quotas.held, null, held_quota),

@@ -36,6 +36,9 @@ export const summed = (amounts) => ({
   timeouts: amounts.timeouts ?? 0,
 });
 
+/** Return the use of a tenant's rate. Behind a proxy, a router of 0.8.0 may respond, which knows only the operations. */
+export const rateUse = ({ rate_quota, recent }) => rate_quota ?? summed(recent).admitted;
+
 /** Return a notice if `what` omits some routers. */
 export function partial(coverage, what) {
   if (!coverage?.missing) return null;

@@ -1,7 +1,7 @@
 // The Quotas page, which shows the usage of each quota and recent refusals.
 
 import { bar, h, hint, note, number, panel, table } from "./dom.js";
-import { reasonOf, refusals, summed } from "./outcomes.js";
+import { rateUse, reasonOf, refusals } from "./outcomes.js";
 import { chartNotice, chartRange, rangeChoice, rangeOf } from "./range.js";
 import { QUOTAS, editQuotas } from "./tenant_forms.js";
 import { incomplete, loadUsage } from "./usage.js";
@@ -14,9 +14,9 @@ function failureTable(caption, counts) {
 }
 
 /** Return the table of the quotas, with their use now and their highest use in the chart's range. */
-function quotaTable({ tenant, used, held_quota: held, recent, has_rates, chart }, range) {
+function quotaTable({ tenant, used, held_quota: held, rate_quota, recent, has_rates, chart }, range) {
   const [, waiters, sessions] = used ?? [];
-  const amounts = { rate: has_rates ? summed(recent).admitted : null, held, waiters, sessions };
+  const amounts = { rate: has_rates ? rateUse({ rate_quota, recent }) : null, held, waiters, sessions };
   const peaks = chart?.total ? { ...chart.total.peak, rate: chart.peak_rate } : {};
   const rows = Object.entries(QUOTAS).map(([name, label]) => {
     const [amount = null, peak = null, limit] = [amounts[name], peaks[name], tenant.quotas[name]];
@@ -47,7 +47,8 @@ export const quotas = {
       ),
       chart && [rangeChoice(scope, "quotas", range), chartNotice(chart)],
       quotaTable(scope.activity, range),
-      hint("Marks, such as offers and the windows of jobs, count as held locks here. A session counts once, however many groups it uses. " +
+      hint("The rate is also charged for lists, notifications and large reads, so its use can exceed the number of your operations. " +
+        "Marks, such as offers and the windows of jobs, count as held locks here. A session counts once, however many groups it uses. " +
         "Peaks are measured every 10 seconds by default, so a shorter burst shows only in the refusals that it causes."),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];

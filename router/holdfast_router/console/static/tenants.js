@@ -2,7 +2,7 @@
 
 import { ask, query } from "./api.js";
 import { ACTIONS, bar, field, h, number, own } from "./dom.js";
-import { partial, reasonOf, refusals, summed } from "./outcomes.js";
+import { partial, rateUse, reasonOf, refusals, summed } from "./outcomes.js";
 import { createTenant, editQuotas, resumeTenant, suspendTenant } from "./tenant_forms.js";
 import { loadTenants, tenantTable } from "./tenant_table.js";
 
@@ -31,18 +31,19 @@ export const tenants = {
     const failures = (rate) => (hasRates ? h("span", { class: rate ? "bad" : null }, number(rate)) : "–");
     const rows = found.tenants
       .filter(({ tenant }) => tenant.number)
-      .map(({ tenant, used, held_quota, recent }) => {
-        const { admitted, refused, timeouts } = summed(recent);
+      .map(({ tenant, used, held_quota, rate_quota, recent }) => {
+        const { refused, timeouts } = summed(recent);
+        const rate = rateUse({ rate_quota, recent });
         const [held, waiting, sessions] = used ?? [];
         return {
           key: tenant.id,
-          values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted, refused, timeouts, held, waiting, sessions },
+          values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted: rate, refused, timeouts, held, waiting, sessions },
           cells: [
             [h("a", { href: scope.about(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
             tenant.display !== tenant.id && own(tenant.display),
             ...(hasPools ? [tenant.pool] : []),
             tenant.plan,
-            amount(hasRates ? admitted : undefined, tenant.quotas.rate),
+            amount(hasRates ? rate : undefined, tenant.quotas.rate),
             [
               failures(refused),
               refusals(recent).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome))),
