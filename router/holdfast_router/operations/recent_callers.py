@@ -73,6 +73,9 @@ class RecentCallers:
     def listed(self, now_ms: float) -> Iterator[RecentCaller]:
         return (entry for callers in self._tenants.values() for entry in callers.values() if entry.is_listed(now_ms))
 
+    def count(self) -> int:
+        return sum(1 for _ in self.listed(self.now_ms()))
+
     def _sweep(self, now_ms: float) -> None:
         self._next_sweep_ms = now_ms + RETENTION_MS
         self._tenants = {

@@ -28,9 +28,16 @@ class CpuUse:
 
     def cores(self) -> float | None:
         """Return the mean over ``CPU_WINDOW_S``, or None until the node has run that long."""
-        if len(self._samples) != self._samples.maxlen:
+        return self._mean(CPU_WINDOW_S // SAMPLE_EVERY_S)
+
+    def recent_cores(self) -> float | None:
+        """Return the mean between the last two samples, or None until there are two."""
+        return self._mean(1)
+
+    def _mean(self, intervals: int) -> float | None:
+        if len(self._samples) <= intervals:
             return None
-        (first_at, first_s), (last_at, last_s) = self._samples[0], self._samples[-1]
+        (first_at, first_s), (last_at, last_s) = self._samples[-1 - intervals], self._samples[-1]
         return round((last_s - first_s) / (last_at - first_at), 3)
 
     def close(self) -> None:
