@@ -79,9 +79,9 @@ class Metrics:
             "Operations by `tenant` and `outcome`: `admitted`, `overloaded`, or over the quota `rate` or `in_flight`",
         )
         counter(
-            "tenant.rate_charged",
+            "admission.charged",
             self._observe_charges,
-            "Operations charged to the quota `rate`, including the cost of lists, notifications and large reads",
+            "Operations charged to the `rate` of each `tenant`, with the cost of lists, notifications and large reads",
         )
         counter(
             "tenant.refusals",

@@ -145,6 +145,13 @@ async def test_read_pays_for_many_holders(tenant: Tenant, read: Callable[[Tenant
     assert PRICE / 2 < await tenant.cost(read(tenant, "crowd")) < PRICE + 15
 
 
+async def test_charges_without_lock_operations_show_as_use_of_the_rate(cluster: LocalCluster) -> None:
+    async with admin.connect(cluster.url, cluster.api_key) as own, asyncio.timeout(60):
+        while not (usages := [each async for each in own.usage() if each.quotas["rate"].used]):
+            await asyncio.sleep(0.01)
+    assert (usages[0].reads, usages[0].writes) == (0, 0)
+
+
 async def test_read_by_operator_is_not_charged(tenant: Tenant) -> None:
     async with admin.connect(tenant.cluster.url, tenant.key) as own:
         [usage] = [each async for each in own.usage()]

@@ -117,4 +117,4 @@ async def test_metrics_show_the_charges_of_a_tenant_without_operations() -> None
     metrics = Metrics(router.limiter, router.directory, list, int, nodes=dict, usage=lambda _: None, certificates=list)
     page = metrics.instruments.exposition()
     metrics.instruments.close()
-    assert b'holdfast_tenant_rate_charged_total{tenant="tenant1"} 7.0' in page
+    assert b'holdfast_admission_charged_total{tenant="tenant1"} 7.0' in page

@@ -272,7 +272,7 @@ def test_processes_of_one_service_raise_the_same_alerts_as_single_processes(tmp_
 def test_rate_use_sums_the_charges_of_new_routers_and_the_operations_of_older_ones(tmp_path: Path) -> None:
     series = {
         'holdfast_tenant_quota{quota="rate"}': "100+0x5",
-        'holdfast_tenant_rate_charged_total{instance="new"}': "0+3900x5",
+        'holdfast_admission_charged_total{instance="new"}': "0+3900x5",
         'holdfast_admission_operations_total{instance="new",outcome="admitted"}': "0+600x5",
         'holdfast_admission_operations_total{instance="older",outcome="admitted"}': "0+600x5",
     }
