@@ -47,7 +47,8 @@ class Chart(Struct, frozen=True):
 
     step_ms: int
     rates: list[dict[str, float] | None]
-    """The operations per second by outcome: ``admitted``, ``timeouts``, or the cause of a refusal."""
+    """The operations per second by outcome: ``admitted``, ``timeouts``, or the cause of a refusal. ``charged`` is the
+    use of the quota ``rate``."""
     used: list[Amounts | None]
     """The highest numbers of holds, waiters and sessions."""
     totals: dict[str, int]
@@ -67,8 +68,6 @@ class Chart(Struct, frozen=True):
     """The reason why the history could not be read, or an empty string."""
     peak_rate: float | None
     """The highest use of the quota ``rate`` in one round, or None if it is unknown."""
-    rate_quota: list[float | None]
-    """The use of the quota ``rate``."""
 
 
 class Rates(NamedTuple):
@@ -137,9 +136,13 @@ def _chart(
     def column(value: Callable[[StatsPoint], T | None]) -> list[T | None]:
         return [None if point is None else value(point) for point in steps]
 
+    def rates(point: StatsPoint) -> dict[str, float]:
+        counts = {**_counts(point), "charged": charges[point.at_ms]}
+        return {key: 1000 * count / point.covered_ms for key, count in counts.items()}
+
     return Chart(
         step_ms=series.step_ms,
-        rates=column(lambda point: {key: 1000 * count / point.covered_ms for key, count in _counts(point).items()}),
+        rates=column(rates),
         used=column(lambda point: (point.peak.locks, point.peak.waiters, point.peak.sessions)),
         totals=_counts(total) if total else {},
         lost_ms=max(now_ms - max(gap.to_ms for gap in gaps), 0) if gaps else None,
@@ -157,7 +160,6 @@ def _chart(
         gaps=gaps,
         note=note,
         peak_rate=None if series.peak_rate is None else max(series.peak_rate, highest_mean),
-        rate_quota=column(lambda point: 1000 * charges[point.at_ms] / point.covered_ms),
     )
 
 

@@ -34,8 +34,9 @@ function refusalSeries({ totals }, rate) {
 function operationCharts(found, quotas) {
   const rate = (pick) => found.rates.map((rates) => rates && pick(rates));
   const admitted = { name: "Operations", kind: "main", values: rate((rates) => summed(rates).admitted) };
-  const differs = found.rate_quota?.some((value, at) => value !== admitted.values[at]);
-  const operations = differs ? [{ name: "charged", kind: "other", values: found.rate_quota }, { ...admitted, name: "admitted" }] : [admitted];
+  const charged = { name: "charged", kind: "other", values: rate((rates) => rates.charged ?? summed(rates).admitted) };
+  const differs = charged.values.some((value, at) => value !== admitted.values[at]);
+  const operations = differs ? [charged, { ...admitted, name: "admitted" }] : [admitted];
   const refused = refusalSeries(found, rate);
   const reason = refusals(found.totals).length === 1 ? `: ${refused[0].name}` : " per second";
   const failures = [{ name: "lost", kind: "bad", values: found.losses }, { name: "timeouts", kind: "warn", values: found.timeouts }];
