@@ -175,20 +175,6 @@ def alternative_table(planner: Planner) -> str:
     return _markdown(1, ["operations/s of three machines", *map(str, clients)], rows)
 
 
-def idle_table(results: Results) -> str:
-    """Return the cost of the idle links in the layouts for ``RATES``."""
-    [links], planner = results.benchmarks[LINKS].tables, planner_of(results)
-    columns = [META_LEADER, "other node", "router"]
-    rows = [
-        [
-            *(f"{each:,.0f}" for each in (rate, layout.machines * layout.nodes, layout.machines * layout.routers)),
-            *(f"{100 * Links.of(links, column).cores(layout):.0f}" for column in columns),
-        ]
-        for rate, (layout, _) in zip(RATES, map(planner.smallest, RATES), strict=True)
-    ]
-    return _markdown(0, ["operations/s", "nodes", "routers", *columns], rows)
-
-
 def _fit_errors(results: Results) -> str:
     model, cores = model_of(results), results.setup_of(STEADY).machine.cores
     errors = []

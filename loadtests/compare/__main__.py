@@ -51,7 +51,7 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
     )
     parser.add_argument(
         "--concurrency",
-        nargs="+",
+        nargs="*",
         type=int,
         default=usual.concurrency,
         metavar="CLIENTS",

@@ -1,4 +1,4 @@
-"""The short tables of a comparison, which the README and the benchmarks page show."""
+"""The short tables of a comparison, which summarise its full results."""
 
 from __future__ import annotations
 
@@ -6,28 +6,24 @@ from collections.abc import Callable, Mapping, Sequence
 
 from rich.table import Table
 
-from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import facts, figure, integer_median, numbers, table_of, with_span
 
 from .measuring import Sample
-from .peers.base import LEAN_NAME
-from .peers.etcd import TRANSACTION, Etcd
-from .peers.holdfast_cluster import ALONE, BY_AGENT, SDK
-from .peers.redis import REDIS_PY, RedisInMemory
-from .peers.zookeeper import KAZOO_LOCK, ZooKeeper
+from .peers.etcd import Etcd
+from .peers.holdfast_cluster import ALONE, BY_AGENT
+from .peers.redis import RedisInMemory
+from .peers.zookeeper import ZooKeeper
 from .results import OURS, Comparison, Cycles, acquire_p50_ms, best_of, cpu_us, shaped, throughput
 
 BEST = "Lock cycles per second at the best concurrency of each client"
 """The title of the table from which the chart is drawn."""
-HEADLINE_TITLE = "Lock cycles (acquire and release) per second, and failover"
-HEADLINE = {
-    OURS: ("Holdfast, 3 nodes", SDK.name, "Python SDK"),
-    Etcd.name: (Etcd.title, TRANSACTION.name, "grpcio"),
-    ZooKeeper.name: (ZooKeeper.title, KAZOO_LOCK.name, "kazoo"),
-    RedisInMemory.name: ("Redis, 1 server in memory", REDIS_PY.name, "redis-py"),
+PROCESS_COLUMNS = {
+    f"{Etcd.title} (grpcio)": Etcd.name,
+    f"{ZooKeeper.title} (kazoo)": ZooKeeper.name,
+    "Redis, 1 server in memory (redis-py)": RedisInMemory.name,
 }
-"""The peers of the headline table, each with its title, and the kind and the title of its Python client."""
+"""The other services in the table of single-caller processes, by heading."""
 
 Load = tuple[int, bool]
 """A number of callers, and whether each has its own connection."""
@@ -38,7 +34,6 @@ def summaries(found: Comparison, titles: Mapping[str, str]) -> list[Table]:
         rate_table(found, titles),
         cost_table(found, titles),
         best_table(found, titles),
-        headline_table(found),
         process_table(found),
         conditions_table(found, titles),
     ]
@@ -78,31 +73,12 @@ def best_table(found: Comparison, titles: Mapping[str, str]) -> Table:
     return table
 
 
-def headline_table(found: Comparison) -> Table:
-    """Return the rates of the best-known services with the lean client and with a Python one, and their failovers."""
-    loads, clients = _loads(found), _by_client(found)
-    gaps = {(each.peer, each.fault): Spread.of(1000 * gap.longest_s for gap in each.gaps) for each in found.fail_overs}
-    table = table_of(HEADLINE_TITLE, ["service", "client"])
-    numbers(table, map(_load_title, loads), ("leader killed: wait, ms", "leader hangs: wait, ms"))
-    for peer, (title, python_kind, python_title) in HEADLINE.items():
-        for kind, client in ((LEAN_NAME, LEAN_NAME), (python_kind, python_title)):
-            if cells := clients.get((peer, kind)):
-                rates = (_best(cells, load, throughput) for load in loads)
-                waits = (gaps.get((peer, fault)) if kind == python_kind else None for fault in (Fault.KILL, Fault.STOP))
-                table.add_row(title, client, *map(integer_median, (*rates, *waits)))
-    return table
-
-
 def process_table(found: Comparison) -> Table:
     """Return the rates of single-caller processes that do no work under the lock."""
     columns = {"Holdfast through an agent": (OURS, BY_AGENT.name), "Holdfast direct": (OURS, ALONE.name)}
     table = table_of("Lock cycles per second with one process per caller", ["names"])
     every = [cycles for cycles in found.cycles if cycles.cell.alone and not cycles.cell.work_ms]
-    others = {
-        f"{title} ({client})": peer
-        for peer, (title, _, client) in HEADLINE.items()
-        if peer != OURS and any(cycles.peer == peer for cycles in every)
-    }
+    others = {title: peer for title, peer in PROCESS_COLUMNS.items() if any(cycles.peer == peer for cycles in every)}
     numbers(table, ["processes"], columns, others)
     for cell in sorted({cycles.cell for cycles in every}, key=lambda cell: (cell.once, cell.processes)):
         cells = [cycles for cycles in every if cycles.cell == cell]
@@ -139,11 +115,6 @@ def _by_client(found: Comparison) -> dict[tuple[str, str], list[Cycles]]:
 
 def _loads(found: Comparison) -> list[Load]:
     return sorted({(each.cell.concurrency, each.cell.apart) for each in found.cycles if not each.cell.alone})
-
-
-def _load_title(load: Load) -> str:
-    callers, apart = load
-    return "1 caller" if callers == 1 else f"{callers:,} callers, {'own' if apart else 'shared'} connections"
 
 
 def _best(

@@ -24,18 +24,39 @@ from pathlib import Path
 import msgspec
 
 from loadtests.compare import lean_client
+from loadtests.compare.peers.base import Peer
 from loadtests.compare.peers.etcd import Etcd
+from loadtests.compare.peers.redis import RedisInMemory
+from loadtests.compare.peers.zookeeper import ZooKeeper
 from loadtests.harness.servers import PeerFailed
 from loadtests.harness.tables import facts, show
 from loadtests.harness.workers import RunFailed
 
-from .loads import BATCH_SIZE, CYCLE, ETCD, HOLDFAST, INTERFACES, OPERATIONS, POLL, READ, RENEWAL, Load, loads_of
-from .services import Build, etcd_cluster, holdfast_clusters
-from .tables import Series, cost_table, gain_table
-from .turns import measure
+from .loads import (
+    BATCH_SIZE,
+    CYCLE,
+    ETCD,
+    HEADLINE,
+    HOLDFAST,
+    INTERFACES,
+    OPERATIONS,
+    POLL,
+    READ,
+    REDIS,
+    RENEWAL,
+    ZOOKEEPER,
+    Load,
+    loads_of,
+)
+from .services import Build, Service, holdfast_clusters, peer_service
+from .tables import CONDITIONS_TITLE, HEADLINE_SAMPLES, Series, cost_table, gain_table
+from .turns import Sample, measure
 
 DURATION_FACTORS = {CYCLE: 1.0, READ: 0.5, POLL: 0.5, RENEWAL: 2.0}
 """The duration of a measurement of each operation, as a multiple of ``--seconds``."""
+PEERS: dict[str, type[Peer]] = {ETCD: Etcd, ZOOKEEPER: ZooKeeper, REDIS: RedisInMemory}
+WARM_UP_SAMPLES_MAX = 6
+"""The longest warm-up of ZooKeeper, as a multiple of ``--headline``, so that a trial run stays short."""
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
@@ -54,6 +75,12 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         default=0.6,
         help="duration of a measurement of cycles; reads and polls get half of it, and renewals twice as much",
     )
+    parser.add_argument(
+        "--headline",
+        type=float,
+        metavar="SECONDS",
+        help="include all loads of the README's table, also on ZooKeeper and Redis, and measure each for this long",
+    )
     parser.add_argument("--repetitions", type=int, default=6, help="number of rounds")
     baselines = parser.add_mutually_exclusive_group()
     baselines.add_argument(
@@ -67,6 +94,8 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(words)
     if min(*options.connections, *options.batches, options.holders, options.repetitions, options.seconds) <= 0:
         parser.error("--connections, --batches, --holders, --seconds and --repetitions must be above 0")
+    if options.headline is not None and options.headline <= 0:
+        parser.error(f"--headline must be above 0, got {options.headline:g}")
     if options.baseline and not Path(options.baseline[0], "holdfast_router").is_dir():
         parser.error(f"PACKAGES must be a directory with Holdfast's packages, got {options.baseline[0]}")
     if sys.platform != "linux":
@@ -77,24 +106,54 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 def chosen_loads(options: argparse.Namespace) -> list[Load]:
     protocols = {*options.protocols, "batch"}
     loads = loads_of(options.connections, options.batches, options.holders)
-    return [load for load in loads if load.operation in options.operations and load.interface.protocol in protocols]
+    loads = [load for load in loads if load.operation in options.operations and load.interface.protocol in protocols]
+    return list(dict.fromkeys([*HEADLINE, *loads])) if options.headline else loads
 
 
 class Run:
     """A benchmark in progress. The second of two ``builds`` is the baseline."""
 
-    def __init__(self, options: argparse.Namespace, builds: Sequence[Build]) -> None:
+    def __init__(self, options: argparse.Namespace, builds: Sequence[Build], until_end: ExitStack) -> None:
         self._seconds: float = options.seconds
+        self._headline_s: float | None = options.headline
         self._builds = builds
         loads = chosen_loads(options)
         self._has_tls = any(load.interface.tls for load in loads)
-        wants_etcd = any(load.interface.service == ETCD for load in loads)
-        self._has_etcd = wants_etcd and not Etcd.missing()
-        if wants_etcd and not self._has_etcd:
-            print(f"skipped etcd: {Etcd.missing()}", file=sys.stderr)
-        self.results = [Series(load) for load in loads if self._has_etcd or load.interface.service != ETCD]
+        names = {load.interface.service for load in loads}
+        for name, peer in PEERS.items():
+            if name in names and (missing := peer.missing()):
+                print(f"skipped {name}: {missing}", file=sys.stderr)
+                names.remove(name)
+        self._peers = [name for name in PEERS if name in names]
+        self._lasting = {ZOOKEEPER: self._warm_zookeeper(until_end, options.headline)} if ZOOKEEPER in names else {}
+        self.results = [Series(load) for load in loads if load.interface.service in names]
         self.servers: dict[str, str] = {}
         self.failures = 0
+
+    def _start(self, name: str, stack: ExitStack) -> Service:
+        return stack.enter_context(peer_service(PEERS[name], self._builds[0].program))
+
+    def _warm_zookeeper(self, stack: ExitStack, headline_s: float) -> Service:
+        """Start the servers for all rounds, because their JIT compilers need a long warm-up."""
+        service = self._start(ZOOKEEPER, stack)
+        load = max((load for load in HEADLINE if load.interface.service == ZOOKEEPER), key=lambda load: load.callers)
+        measure(load, [service], min(ZooKeeper.warm_up_s, WARM_UP_SAMPLES_MAX * headline_s), in_one_turn=True)
+        return service
+
+    def conditions(self) -> dict[str, str]:
+        found = {**self.servers, "failed measurements": str(self.failures)}
+        if self._headline_s:
+            count = min(len(series.samples) for series in self.results if series.load in HEADLINE)
+            found[HEADLINE_SAMPLES] = f"{count} samples of {self._headline_s:g} s"
+        return found
+
+    def _measure(self, load: Load, sides: Sequence[Service]) -> list[Sample]:
+        if self._headline_s and load in HEADLINE:
+            return measure(load, sides, self._headline_s, in_one_turn=True)
+        seconds = self._seconds * DURATION_FACTORS[load.operation]
+        if len(sides) > 1 and load.callers > 1:
+            seconds *= 2  # Many callers need long turns, and a steady ratio needs many of them.
+        return measure(load, sides, seconds)
 
     def fail(self, message: str) -> None:
         print(message, file=sys.stderr)
@@ -108,19 +167,16 @@ class Run:
             kinds = [service.description for service in services[HOLDFAST, False]]
             if len(set(kinds)) > 1:
                 raise RunFailed(f"the baseline must be {kinds[0]} like this build, got one that is {kinds[1]}")
-            if self._has_etcd:
-                services[ETCD, False] = [stack.enter_context(etcd_cluster(self._builds[0].program))]
+            for name in self._peers:
+                services[name, False] = [self._lasting.get(name) or self._start(name, stack)]
             self.servers = {name: sides[0].description for (name, _), sides in services.items()}
             order = -1 if number % 2 else 1
             # Cycles come first, because the other operations leave held locks behind.
             for series in sorted(self.results[::order], key=lambda each: each.load.operation != CYCLE):
                 load = series.load
                 sides = services[load.interface.service, load.interface.tls]
-                seconds = self._seconds * DURATION_FACTORS[load.operation]
-                if len(sides) > 1 and load.callers > 1:
-                    seconds *= 2  # Many callers need long turns, and a steady ratio needs many of them.
                 try:
-                    samples = measure(load, sides[::order], seconds)[::order]
+                    samples = self._measure(load, sides[::order])[::order]
                 except (RunFailed, PeerFailed, OSError) as error:
                     self.fail(f"{load}: {error}")
                     continue
@@ -143,10 +199,12 @@ def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
     # Turn SIGTERM into SystemExit, so that the servers are stopped.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    with tempfile.TemporaryDirectory(prefix="holdfast-interfaces-") as directory:
+    with tempfile.TemporaryDirectory(prefix="holdfast-interfaces-") as directory, ExitStack() as until_end:
         try:
-            run = Run(options, builds_in(Path(directory), options.baseline, compares_history=options.history))
-        except (RunFailed, subprocess.CalledProcessError) as error:
+            run = Run(
+                options, builds_in(Path(directory), options.baseline, compares_history=options.history), until_end
+            )
+        except (RunFailed, PeerFailed, subprocess.CalledProcessError) as error:
             sys.exit(f"error: {error}")
         for number in range(options.repetitions):
             print(f"round {number + 1} of {options.repetitions}", file=sys.stderr, flush=True)
@@ -159,8 +217,8 @@ def main(words: Sequence[str] | None = None) -> None:
             if options.json:
                 options.json.parent.mkdir(parents=True, exist_ok=True)
                 options.json.write_bytes(msgspec.json.format(msgspec.json.encode(run.results), indent=1))
-    show(*(cost_table(run.results, operation) for operation in options.operations))
-    show(facts("Servers and conditions", {**run.servers, "failed measurements": str(run.failures)}))
+    show(*(cost_table(run.results, operation) for operation in OPERATIONS))
+    show(facts(CONDITIONS_TITLE, run.conditions()))
     if options.baseline or options.history:
         show(gain_table(run.results, options.baseline[1] if options.baseline else "this build without history"))
     if run.failures:

@@ -7,7 +7,7 @@ from itertools import product
 
 import msgspec
 
-HOLDFAST, ETCD = "Holdfast", "etcd"
+HOLDFAST, ETCD, ZOOKEEPER, REDIS = "Holdfast", "etcd", "ZooKeeper", "Redis"
 BATCH_SIZE = 100
 """The locks in one request of the lean client's protocol ``batch``."""
 CYCLE, READ, POLL, RENEWAL = OPERATIONS = ("cycle", "read", "poll", "renewal")
@@ -45,17 +45,21 @@ class Load(msgspec.Struct, frozen=True):
         return RENEWAL_PAUSE_S if self.operation == RENEWAL else 0.0
 
 
+SDK = Interface(HOLDFAST, "SDK protocol", "sdk")
+HTTP = Interface(HOLDFAST, "HTTP", "http")
+RESP = Interface(HOLDFAST, "Redis protocol", "redis")
+GRPC = Interface(HOLDFAST, "gRPC", "grpc")
 REFERENCES = {
     False: Interface(ETCD, "gRPC", "etcd"),
     True: Interface(ETCD, "gRPC, one connection", "etcd", shared=True, operations=(CYCLE, READ)),
 }
 """The interfaces to which the tables relate the CPU time of the others, by whether callers share a connection."""
 INTERFACES = (
-    Interface(HOLDFAST, "SDK protocol", "sdk"),
+    SDK,
     Interface(HOLDFAST, "SDK protocol, one connection", "sdk", shared=True, operations=(CYCLE, READ)),
-    Interface(HOLDFAST, "HTTP", "http"),
-    Interface(HOLDFAST, "Redis protocol", "redis"),
-    Interface(HOLDFAST, "gRPC", "grpc"),
+    HTTP,
+    RESP,
+    GRPC,
     Interface(HOLDFAST, "gRPC, one connection", "grpc", shared=True, operations=(CYCLE, READ)),
     *REFERENCES.values(),
     Interface(ETCD, "HTTP", "etcd-http", operations=(CYCLE, READ)),
@@ -63,6 +67,22 @@ INTERFACES = (
     Interface(HOLDFAST, "short hold, Go client, TLS", "hold", tls=True, operations=(CYCLE,)),
 )
 BATCHES = Interface(HOLDFAST, f"HTTP, batches of {BATCH_SIZE}", "batch", operations=(CYCLE,), locks=BATCH_SIZE)
+FURTHER_PEERS = (
+    Interface(ZOOKEEPER, "ephemeral nodes", "zookeeper", operations=(CYCLE,)),
+    Interface(REDIS, "in memory", "redis", operations=(CYCLE,)),
+)
+HEADLINE_ROWS = (SDK, RESP, HTTP, GRPC, REFERENCES[False], *FURTHER_PEERS)
+HEADLINE_COLUMNS = {
+    "cycles/s, 1 caller": (1, CYCLE),
+    "cycles/s, 64 callers": (64, CYCLE),
+    "reads/s, 64 callers": (64, READ),
+}
+HEADLINE = [
+    Load(interface, callers, operation)
+    for (callers, operation), interface in product(HEADLINE_COLUMNS.values(), HEADLINE_ROWS)
+    if operation in interface.operations
+]
+"""The loads of the README's table."""
 
 
 def loads_of(levels: Sequence[int], batch_levels: Sequence[int], holders: int) -> list[Load]:

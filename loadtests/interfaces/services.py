@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from loadtests.compare.load_processes import CHECKOUT
-from loadtests.compare.peers.etcd import LEAN, Etcd
+from loadtests.compare.peers.base import Peer, Shape
 from loadtests.harness.cpu import with_children
 from loadtests.harness.workers import RunFailed
 
@@ -40,17 +40,17 @@ class Service:
 
     Attributes:
         program: The lean client to call it with.
-        address: A function that returns the address for a protocol of that client.
+        addresses: A function that returns the addresses for a protocol of that client.
         environment: The environment of that client.
         routers, nodes: The process IDs of the servers.
     """
 
     program: Path
-    address: Callable[[str], str]
+    addresses: Callable[[str], list[str]]
     environment: Mapping[str, str]
     routers: list[int]
     nodes: list[int]
-    log_entries: Callable[[], int]
+    log_entries: Callable[[], int | None]
     description: str
 
 
@@ -91,7 +91,7 @@ class _Cluster:
         }
         return Service(
             self._build.program,
-            addresses.__getitem__,
+            lambda protocol: [addresses[protocol]],
             {"HOLDFAST_API_KEY": variables["HOLDFAST_API_KEY"], "SSL_CERT_FILE": variables.get("HOLDFAST_CA", "")},
             [router],
             with_children(started.pids.values()),
@@ -130,15 +130,16 @@ def holdfast_clusters(builds: Sequence[Build], *, has_tls: bool) -> Iterator[dic
 
 
 @contextlib.contextmanager
-def etcd_cluster(program: Path) -> Iterator[Service]:
-    """Start etcd. Its clients call the leader, which saves a hop."""
-    with Etcd() as etcd:
+def peer_service(peer_type: type[Peer], program: Path) -> Iterator[Service]:
+    """Start another lock service. Its clients call the servers that favour it, such as etcd's leader."""
+    lean = next(kind for kind in peer_type.kinds if kind.shape is Shape.PROGRAM)
+    with peer_type() as peer:
         yield Service(
             program,
-            lambda protocol: f"127.0.0.1:{etcd.target(LEAN)['ports'][0]}",
+            lambda protocol: [f"127.0.0.1:{port}" for port in peer.target(lean)["ports"]],
             {},
             [],
-            etcd.pids(),
-            etcd.log_entries,
-            etcd.version(),
+            peer.pids(),
+            peer.log_entries,
+            peer.version(),
         )

@@ -12,8 +12,12 @@ from rich.table import Table
 from loadtests.harness.spread import INTERVAL_SAMPLES_MIN, Spread, interval
 from loadtests.harness.tables import figure, integer_median, numbers, span, table_of, with_span
 
-from .loads import CYCLE, ETCD, REFERENCES, Load
+from .loads import CYCLE, HOLDFAST, REFERENCES, Load
 from .turns import Sample
+
+CONDITIONS_TITLE = "Servers and conditions"
+HEADLINE_SAMPLES = "each figure of the README"
+"""The row of that table that has the number and the duration of the headline's samples."""
 
 
 class Series(msgspec.Struct):
@@ -38,18 +42,18 @@ def cost_table(results: Sequence[Series], unit: str) -> Table:
     numbers(table, ("callers", f"{unit}s/s", "p99 ms", "server CPU µs", "vs etcd", "router's part", "client CPU µs"))
     numbers(table, ["log entries"])
     chosen = {each.load: each.samples for each in results if each.load.operation == unit}
-    for load in sorted(chosen, key=lambda load: (load.callers, load.interface.service == ETCD)):
+    for load in sorted(chosen, key=lambda load: (load.callers, load.interface.service != HOLDFAST)):
         samples, interface = chosen[load], load.interface
         reference = chosen.get(Load(REFERENCES[interface.shared], load.callers, unit), {})
         table.add_row(
             interface.service,
             interface.title,
             str(load.callers),
-            integer_median(spread(samples, "per_s")),
-            with_span(spread(samples, "p99_ms"), 1),
+            with_span(spread(samples, "per_s")),
+            figure(spread(samples, "p99_ms"), 1),
             integer_median(spread(samples, "servers_us")),
             figure(Spread.of(cpu_ratios(samples, reference)), 2),
-            "" if interface.service == ETCD else integer_median(spread(samples, "router_us")),
+            integer_median(spread(samples, "router_us")) if interface.service == HOLDFAST else "",
             integer_median(spread(samples, "client_us")),
             figure(spread(samples, "entries"), 2),
         )

@@ -7,6 +7,7 @@ cycle, so that the CPU time and the log entries belong to exactly the cycles tha
 from __future__ import annotations
 
 import contextlib
+import select
 import statistics
 import struct
 import subprocess
@@ -39,7 +40,7 @@ class Sample(msgspec.Struct, frozen=True):
     router_us: float
     servers_us: float
     client_us: float
-    entries: float
+    entries: float | None
 
 
 class Callers:
@@ -48,17 +49,22 @@ class Callers:
     def __init__(self, service: Service, process: subprocess.Popen[bytes]) -> None:
         self.service = service
         self.process = process
+        self.last_turn_s = 0.0
 
     def turn(self, seconds: float) -> list[float]:
         """Run the callers until each has finished the cycle that it is in after ``seconds``. Return the cycle times."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
+        began = time.monotonic()
         try:
             self.process.stdin.write(lean_client.START)
             self.process.stdin.flush()
             time.sleep(seconds)
             self.process.stdin.write(b"0 inf\n")
             self.process.stdin.flush()
+            # Decoding the results takes longer for a faster service, so it must not count. The client has a deadline.
+            select.select([self.process.stdout], [], [])
+            self.last_turn_s = time.monotonic() - began
             return lean_client.read_turn(self.process.stdout).cycles
         except (BrokenPipeError, struct.error):
             raise RunFailed("the lean client has failed; see above") from None
@@ -75,22 +81,23 @@ class Measurement:
         self._seconds = 0.0
 
     def take_turn(self, seconds: float) -> None:
-        began = time.monotonic()
         self._cycles_s += self._callers.turn(seconds)
-        self._seconds += time.monotonic() - began
+        self._seconds += self._callers.last_turn_s
 
     def result(self, locks_per_cycle: int) -> Sample:
         count = locks_per_cycle * len(self._cycles_s)
         router_us, nodes_us, client_us = (1e6 * meter.seconds() / count for meter in self._meters)
-        entries, latency = self._service.log_entries() - self._first_entry, quantiles(sorted(self._cycles_s))
+        first, last = self._first_entry, self._service.log_entries()
+        entries = None if first is None or last is None else (last - first) / count
+        latency = quantiles(sorted(self._cycles_s))
         assert latency is not None, "every caller completes a cycle in each turn"
-        return Sample(count / self._seconds, latency.p99, router_us, router_us + nodes_us, client_us, entries / count)
+        return Sample(count / self._seconds, latency.p99, router_us, router_us + nodes_us, client_us, entries)
 
 
 @contextlib.contextmanager
 def connected(load: Load, service: Service) -> Iterator[Callers]:
     protocol, connections = load.interface.protocol, 1 if load.interface.shared else load.callers
-    command = lean_client.command(service.program, protocol, [service.address(protocol)], load.callers, connections)
+    command = lean_client.command(service.program, protocol, service.addresses(protocol), load.callers, connections)
     command += [f"-operation={load.operation}", f"-pause={load.pause_s}s"]
     process = subprocess.Popen(command, env=service.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
@@ -103,7 +110,7 @@ def connected(load: Load, service: Service) -> Iterator[Callers]:
         process.communicate()
 
 
-def measure(load: Load, services: Sequence[Service], seconds: float) -> list[Sample]:
+def measure(load: Load, services: Sequence[Service], seconds: float, *, in_one_turn: bool = False) -> list[Sample]:
     """Measure each service for about ``seconds``, in the order A B B A, so that drift favours none.
 
     Raises :class:`RunFailed` if a call fails.
@@ -111,7 +118,8 @@ def measure(load: Load, services: Sequence[Service], seconds: float) -> list[Sam
     with contextlib.ExitStack() as stack:
         sides = [stack.enter_context(connected(load, service)) for service in services]
         cycle_s = max(statistics.median(side.turn(min(WARM_UP_S + load.pause_s, seconds))) for side in sides)
-        count = max(1, round(seconds / max(TURN_S_MIN, CYCLES_PER_TURN * cycle_s, PAUSES_PER_TURN * load.pause_s)))
+        turn_s = max(TURN_S_MIN, CYCLES_PER_TURN * cycle_s, PAUSES_PER_TURN * load.pause_s)
+        count = 1 if in_one_turn else max(1, round(seconds / turn_s))
         measurements = [Measurement(side) for side in sides]
         for number in range(count):
             for measurement in reversed(measurements) if number % 2 else measurements:

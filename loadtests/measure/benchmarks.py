@@ -49,10 +49,14 @@ ROUTINE = {
     "bench": Benchmark(1.5, "loadtests.bench --seconds 2.5 --repetitions 3"),
     "steady": Benchmark(5.7, "loadtests.steady --turns 4 --seconds 2.5 --warm-up 0.5"),
     "layouts": Benchmark(1.4, "loadtests.capacity.check"),
-    "interfaces": Benchmark(5.5, "loadtests.interfaces", require_peers),
+    "interfaces": Benchmark(
+        21,
+        "loadtests.interfaces --headline 10 --connections 64 --repetitions 5 --json load-reports/interfaces.json",
+        require_peers,
+    ),
     "compare": Benchmark(
-        9,
-        "loadtests.compare --peers holdfast redis etcd zookeeper postgresql --concurrency 1 64 --processes 1 --alone "
+        7,
+        "loadtests.compare --peers holdfast redis etcd zookeeper postgresql --concurrency --alone "
         "--seconds 1.25 --warm-up 0.5 --repetitions 2 --kills 2 --stops 2",
         require_peers,
     ),

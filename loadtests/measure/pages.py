@@ -1,4 +1,4 @@
-"""Generate the tables and the chart of the manual from the result file: ``python -m loadtests.measure.pages``.
+"""Generate the tables of the manual from the result file: ``python -m loadtests.measure.pages``.
 
 A page has a block between ``<!-- results: NAME -->`` and ``<!-- end -->`` for the tables of a benchmark.
 ``<!-- results: NAME: TITLE; TITLE -->`` selects tables by the starts of their titles. While the file lacks a benchmark,
@@ -10,7 +10,6 @@ a page. A test fails if a block differs from what the file gives.
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Callable, Collection, Sequence
 from itertools import compress
@@ -21,10 +20,10 @@ import msgspec
 from loadtests.capacity import tables as capacity
 from loadtests.capacity.fitting import CHECK, LINKS, STEADY
 from loadtests.capacity.layouts import Planner
-from loadtests.compare.chart import svg
-from loadtests.compare.summaries import BEST, HEADLINE_TITLE
 from loadtests.floods.results import TITLE as FLOODS_TITLE
 from loadtests.harness.tables import Recorded
+from loadtests.interfaces.loads import HEADLINE_COLUMNS, HEADLINE_ROWS, HOLDFAST
+from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES
 
 from .benchmarks import BENCHMARKS
 from .results import ROOT, Results
@@ -39,38 +38,38 @@ PAGES = [
         "tests/chaos/README.md",
     )
 ]
-CHART = ROOT / "docs" / "images" / "compare.svg"
-CHARTED = "compare"
 BLOCK = re.compile(
     r"(?P<marker><!-- results: (?P<name>[\w-]+)(?:: (?P<titles>.+?))? -->\n)(?s:.*?)(?=<!-- end -->)",
 )
 OMITTED_COLUMNS = {
+    "distance": {"round trips", "sent / size"},  # These are quotients of other columns.
+    "elastic": {"rate", "quiet cycles"},  # The text has the rate, and the method has the quiet turns.
+    "failover": {"grants"},  # This mostly shows how long a round lasts.
     "floods": {"served/s", "refused/s", "router cores"},  # These describe the flood, not the quiet tenant.
-    "interfaces": {"client CPU µs", "log entries"},  # The manual compares what the servers need.
+    # The manual compares what the servers need. The rate of renewals is the offered load.
+    "interfaces": {"router's part", "client CPU µs", "log entries", "renewals/s"},
+    "links": {"busy cores"},
+    "memory": {"busy cores"},
+    "nodes": {"mean node, µs"},  # This is a quotient of other columns.
     "pools": {"busy cores", "by other programs"},  # These describe the machine, not the cluster.
-    "restore": {"the last old holder has stopped"},  # This is the input of a check, not a cost.
+    "restore": {"marks", "the last old holder has stopped"},  # These are inputs of checks, not costs.
     "steady": {"per sync", "clients", "rejected"},  # Only the capacity model and the checks need these.
     "telemetry": {"old", "new"},  # The two sides take short turns, so only their ratio is meaningful.
 }
 """The columns that only the result file has, by benchmark."""
-SELECTED_ROWS = {"telemetry": {"cycles/s", "CPU µs per cycle", "acquire p99 µs"}}
-"""The first cells of the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
-HEADLINE_INTERFACES = {
-    ("Holdfast", "SDK protocol"): "Holdfast, the Python SDK's protocol",
-    ("Holdfast", "Redis protocol"): "Holdfast, Redis protocol",
-    ("Holdfast", "HTTP"): "Holdfast, HTTP",
-    ("Holdfast", "short hold, Go client"): "Holdfast, HTTP with the shipped Go client",
-    ("Holdfast", "gRPC"): "Holdfast, gRPC",
-    ("etcd", "gRPC"): "etcd, gRPC",
+SELECTED_ROWS = {
+    "elastic": ("rate", {"100"}),  # The lower rate repeats the same changes.
+    "memory": ("operations", {"0", "500,000", "2,000,000"}),
+    "telemetry": ("figure", {"cycles/s", "CPU µs per cycle", "acquire p99 µs"}),
 }
-"""The services and interfaces whose rates the README shows, each with the title of its row."""
+"""A column, and its cells in the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
 
 
 def setup_text(results: Results) -> str:
     setup, machine = results.setup, results.setup.machine
     rows = [
         ["Holdfast", f"release {setup.version}, commit {setup.commit}, source digest {setup.source}"],
-        ["processor", f"{machine.cores} cores of {machine.processor}"],
+        ["processor", setup.processor],
         ["memory", f"{machine.memory_gib:g} GiB"],
         ["software", f"{machine.system}, Python {machine.python}"],
     ]
@@ -80,20 +79,39 @@ def setup_text(results: Results) -> str:
         return f"{table}\n\nAll benchmarks ran with this source on this machine."
     return (
         f"{table}\n\nThe benchmarks ran with this source on this machine, except for {others}.\n"
-        "Each table names its commit and machine. Do not compare results of different releases or machines."
+        "Each table names its commit, and its processor if that differs."
     )
 
 
-def interface_rates_text(results: Results) -> str:
-    """Return the cycle rates of the main interfaces, with one column for each number of callers."""
-    table = results.benchmarks["interfaces"].table("Cost of a cycle")
-    at = table.columns.index("cycles/s")
-    rates = {tuple(row[:3]): row[at] for row in table.rows}
-    loads = list(dict.fromkeys(callers for _, _, callers in rates))
-    columns = ["1 caller" if callers == "1" else f"{callers} callers, own connections" for callers in loads]
-    rows = [[title, *(rates[*key, callers] for callers in loads)] for key, title in HEADLINE_INTERFACES.items()]
-    shown = Recorded("", 1, ["cycles per second", *columns], rows)
-    return f"{shown.markdown()}\n\n*Benchmark `interfaces`. {results.label('interfaces')}*"
+def rounded(cell: str) -> str:
+    """Round each integer in the cell to two significant digits, and shorten its range."""
+
+    def two_digits(number: re.Match[str]) -> str:
+        digits = number[0].replace(",", "")
+        return f"{round(int(digits), 2 - len(digits)):,}"
+
+    return re.sub(r"[\d,]+", two_digits, cell).replace(" to ", "\N{EN DASH}")
+
+
+def speed_text(results: Results) -> str:
+    """Return the README's table, which repeats the headline rates of the benchmark ``interfaces``."""
+    result = results.benchmarks["interfaces"]
+    conditions = {row[0]: row[1] for row in result.table(CONDITIONS_TITLE).rows}
+    columns = []
+    for callers, operation in HEADLINE_COLUMNS.values():
+        table = result.table(f"Cost of a {operation}")
+        columns.append({(service, title): rate for service, title, at, rate, *_ in table.rows if at == str(callers)})
+    rows = []
+    for service, title in ((each.service, each.title) for each in HEADLINE_ROWS if each.service in conditions):
+        name = service if service == HOLDFAST else f"{service} {conditions[service]}"
+        rows.append([f"{name}, {title}", *(rounded(rates.get((service, title), "")) for rates in columns)])
+    shown = Recorded("", 1, ["service", *HEADLINE_COLUMNS], rows).markdown()
+    return f"{shown}\n\n{caption(results, 'interfaces', f'Medians of {conditions[HEADLINE_SAMPLES]}')}"
+
+
+def caption(results: Results, name: str, subject: str) -> str:
+    failed = " **This run failed one of the benchmark's checks.**" if results.benchmarks[name].exit_code else ""
+    return f"*{subject}. {results.label(name)}*{failed}"
 
 
 def prices_text(results: Results) -> str:
@@ -112,57 +130,48 @@ def planned(table: Callable[[Planner], str]) -> tuple[Collection[str], Callable[
 def commands_text(results: Results) -> str:
     """Return the command of each result in the file, and the listed command of every other benchmark."""
     commands = {name: each.command for source in (BENCHMARKS, results.benchmarks) for name, each in source.items()}
-    rows = [[f"`{name}`", f"`python -m {command}`"] for name, command in commands.items()]
-    return Recorded("", 2, ["benchmark", "command"], rows).markdown()
+    rows = [[f"`{name}`", f"`{command}`"] for name, command in commands.items()]
+    return Recorded("", 2, ["benchmark", "arguments of `python -m`"], rows).markdown()
 
 
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
-    "interface-rates": (["interfaces"], interface_rates_text),
+    "speed": (["interfaces"], speed_text),
     "growth": planned(capacity.growth_table),
     "evidence": ([STEADY, CHECK], capacity.evidence_text),
     "million": extrapolated(capacity.million_table, capacity.FLEET, capacity.AGENT),
     "clients": planned(capacity.client_table),
     "alternatives": planned(capacity.alternative_table),
-    "idle": extrapolated(capacity.idle_table),
     "prices": ([STEADY], prices_text),
 }
 """The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
-
-
-def first_result(cells: Sequence[str]) -> str:
-    return next(filter(None, cells), "")
 
 
 def highest_result(cells: Sequence[str]) -> str:
     return max(cells, key=lambda cell: float(cell.replace(",", "")))
 
 
-MERGED_ROWS = {
-    HEADLINE_TITLE: ("client", first_result),  # The lean client comes first, and has the rates but no failovers.
-    FLOODS_TITLE: ("interface", highest_result),
-}
-"""The tables that the manual shortens, by title. Each has the arguments for :func:`merged`."""
-
-
-def merged(table: Recorded, label: str, choose: Callable[[Sequence[str]], str]) -> Recorded:
-    """Merge the rows whose labels differ only in the column ``label``. ``choose`` selects one of a column's cells."""
+def merged(table: Recorded, label: str) -> Recorded:
+    """Merge the rows whose labels differ only in the column ``label``, and keep the highest result of each column."""
     kept, labels = [column != label for column in table.columns], table.labels - 1
     groups: dict[tuple[str, ...], list[list[str]]] = {}
     for row in table.rows:
         cells = list(compress(row, kept))
         groups.setdefault(tuple(cells[:labels]), []).append(cells[labels:])
-    rows = [[*key, *map(choose, zip(*results, strict=True))] for key, results in groups.items()]
+    rows = [[*key, *map(highest_result, zip(*results, strict=True))] for key, results in groups.items()]
     return Recorded(table.title, labels, list(compress(table.columns, kept)), rows)
 
 
 def excerpt(name: str, table: Recorded) -> Recorded:
     """Return the rows and columns that the manual shows of a table of the benchmark ``name``."""
-    if table.title in MERGED_ROWS:
-        table = merged(table, *MERGED_ROWS[table.title])
+    if table.title == FLOODS_TITLE:
+        table = merged(table, "interface")
     shown = [column not in OMITTED_COLUMNS.get(name, ()) for column in table.columns]
-    rows = [row for row in table.rows if name not in SELECTED_ROWS or row[0] in SELECTED_ROWS[name]]
+    rows = table.rows
+    if name in SELECTED_ROWS:
+        column, cells = SELECTED_ROWS[name]
+        rows = [row for row in rows if row[table.columns.index(column)] in cells]
     return msgspec.structs.replace(
         table, columns=list(compress(table.columns, shown)), rows=[list(compress(row, shown)) for row in rows]
     )
@@ -172,8 +181,7 @@ def tables_text(results: Results, name: str, titles: str | None) -> str:
     result = results.benchmarks[name]
     tables = [result.table(title) for title in titles.split("; ")] if titles else result.tables
     parts = [f"**{table.title}**\n\n{excerpt(name, table).markdown()}" for table in tables]
-    failed = " **This run failed one of the benchmark's checks.**" if result.exit_code else ""
-    return "\n\n".join([*parts, f"*Benchmark `{name}`. {results.label(name)}*{failed}"])
+    return "\n\n".join([*parts, caption(results, name, f"Benchmark `{name}`")])
 
 
 def page_with(page: str, results: Results) -> str:
@@ -186,29 +194,19 @@ def page_with(page: str, results: Results) -> str:
         needed, text = DERIVED.get(name, ([name], lambda results: tables_text(results, name, block["titles"])))
         return f"{block['marker']}{text(results)}\n" if results.benchmarks.keys() >= set(needed) else block[0]
 
-    return BLOCK.sub(generated, page)
-
-
-def chart_stamp(results: Results) -> str:
-    """Return a comment that identifies the chart's data, so that the chart can be checked without matplotlib."""
-    data = msgspec.json.encode([results.benchmarks[CHARTED].table(BEST), results.label(CHARTED)])
-    return f"<!-- data: {hashlib.sha256(data).hexdigest()[:16]} -->\n"
+    page = BLOCK.sub(generated, page)
+    names_the_machine = "<!-- results: setup -->" in page
+    return page.replace(f", {results.setup.processor}.*", ".*") if names_the_machine else page
 
 
 def outdated(results: Results) -> list[Path]:
     """Return the files that differ from what the results give."""
-    found = [page for page in PAGES if page.read_text() != page_with(page.read_text(), results)]
-    if CHARTED in results.benchmarks and not CHART.read_text().endswith(chart_stamp(results)):
-        found.append(CHART)
-    return found
+    return [page for page in PAGES if page.read_text() != page_with(page.read_text(), results)]
 
 
 def update(results: Results) -> None:
     for path in outdated(results):
-        if path == CHART:
-            path.write_text(svg(results.benchmarks[CHARTED].table(BEST), results.label(CHARTED)) + chart_stamp(results))
-        else:
-            path.write_text(page_with(path.read_text(), results))
+        path.write_text(page_with(path.read_text(), results))
         print(f"updated {path}")
 
 

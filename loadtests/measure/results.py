@@ -47,8 +47,12 @@ class Setup(msgspec.Struct, frozen=True):
         return [f"{key} must be {ours[key]}, got {theirs[key]}" for key in ours if ours[key] != theirs[key]]
 
     @property
+    def processor(self) -> str:
+        return f"{self.machine.cores} cores of {self.machine.processor}"
+
+    @property
     def label(self) -> str:
-        return f"Release {self.version}, commit {self.commit}, {self.machine.cores} cores of {self.machine.processor}."
+        return f"Release {self.version}, commit {self.commit}, {self.processor}."
 
 
 class Result(msgspec.Struct, frozen=True, omit_defaults=True):

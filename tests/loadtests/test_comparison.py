@@ -16,7 +16,7 @@ from loadtests.compare.peers.base import Kind, Shape
 from loadtests.compare.peers.holdfast_cluster import ALONE, BY_AGENT
 from loadtests.compare.results import Comparison, FailOvers, HandOffs, ratios
 from loadtests.compare.runner import Options, cells_of, single_caller_cells
-from loadtests.compare.summaries import best_table, headline_table, process_table, rate_table
+from loadtests.compare.summaries import best_table, process_table, rate_table
 from loadtests.compare.tables import tables
 from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
@@ -171,18 +171,6 @@ def test_summaries_take_the_better_number_of_processes_in_each_repetition(found:
     assert Recorded.of(rate_table(found, TITLES)).rows == [
         ["Holdfast", "SDK", "450", "12,000"],
         ["etcd & co", "lock service", "100", "1,250"],
-    ]
-
-
-def test_headline_shows_both_clients_of_a_service_and_the_waits_after_a_kill_and_a_hang(found: Comparison) -> None:
-    found.cycles_of("etcd", "lean Go", Cell(64)).samples.append(sample(3000))
-    found.fail_overs.append(FailOvers("holdfast", "SDK", Fault.KILL, [Gap(0.01, 0.2)]))
-    found.fail_overs.append(FailOvers("holdfast", "SDK", Fault.STOP, [Gap(0.7, 0.8)]))
-    found.cycles_of("holdfast", "lean Go", Cell(1)).samples.append(sample(600))
-    assert Recorded.of(headline_table(found)).rows == [
-        ["Holdfast, 3 nodes", "lean Go", "600", "", "", ""],
-        ["Holdfast, 3 nodes", "Python SDK", "450", "12,000", "200", "800"],
-        ["etcd, 3 members", "lean Go", "", "3,000", "", ""],
     ]
 
 

@@ -15,8 +15,8 @@ import pytest
 from holdfast_common.extensions import PACKAGES
 from loadtests.compare import lean_client
 from loadtests.harness.tables import Recorded
-from loadtests.interfaces.__main__ import main
-from loadtests.interfaces.loads import CYCLE, HOLDFAST, REFERENCES, Interface, Load, loads_of
+from loadtests.interfaces.__main__ import chosen_loads, main, parse_options
+from loadtests.interfaces.loads import CYCLE, HEADLINE, HOLDFAST, REFERENCES, Interface, Load, loads_of
 from loadtests.interfaces.tables import Series, cost_table, gain_table
 from loadtests.interfaces.turns import Sample
 from tests.support.optional import needs
@@ -54,6 +54,13 @@ def test_run_measures_every_load_of_this_build_and_of_a_baseline(
     assert "Gain in server CPU time per operation over HEAD" in capsys.readouterr().out
 
 
+@linux_only
+def test_headline_adds_its_peers_and_repeats_no_load() -> None:
+    usual, loads = (chosen_loads(parse_options(words)) for words in ([], ["--headline", "10"]))
+    assert len(loads) == len({*usual, *HEADLINE})
+    assert {load.interface.service for load in loads if load not in usual} == {"Redis", "ZooKeeper"}
+
+
 class GrantsEverything(socketserver.StreamRequestHandler):
     """A Redis server that replies OK to every command."""
 
@@ -85,7 +92,7 @@ def test_cpu_time_is_divided_by_that_of_etcd_in_the_same_round_with_as_many_conn
     ]
     table = Recorded.of(cost_table(results, CYCLE))
     assert table.numbers("vs etcd") == [0.2, 3.0, 1.0, 1.0]
-    assert table.rows[0][table.columns.index("p99 ms")] == "2.0 (1.0 to 3.0)"
+    assert table.rows[0][table.columns.index("p99 ms")] == "2.0"
 
 
 @pytest.mark.parametrize(("repeats", "bounds"), [(1, ""), (3, "0.90 to 4.45")])
@@ -95,7 +102,7 @@ def test_gain_is_the_geometric_mean_and_has_an_interval_if_there_are_enough_roun
     assert row[4:7] == ["2.00", bounds, "1.00 to 4.00"]
 
 
-@pytest.mark.parametrize("words", ["--seconds 0", "--connections 0", "--baseline /nowhere HEAD"])
+@pytest.mark.parametrize("words", ["--seconds 0", "--headline 0", "--connections 0", "--baseline /nowhere HEAD"])
 def test_invalid_option_is_rejected(words: str) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(words.split())

@@ -11,6 +11,9 @@ from msgspec.structs import replace
 from holdfast_cli.bench.report import Machine
 from loadtests.harness.tables import RECORD_VARIABLE, Recorded, facts, show
 from loadtests.harness.workers import RunFailed
+from loadtests.interfaces.loads import CYCLE, HEADLINE, READ
+from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES, Series, cost_table
+from loadtests.interfaces.turns import Sample
 from loadtests.measure import pages, runner
 from loadtests.measure.benchmarks import BENCHMARKS, Benchmark
 from loadtests.measure.results import Result, Results, Setup, source_digest
@@ -50,23 +53,26 @@ def test_block_shows_only_the_selected_rows_and_columns() -> None:
     assert "\n\n| figure | new / old |\n|---|---:|\n| cycles/s | 0.98 |\n\n" in page
 
 
-def test_headline_has_one_row_per_service_with_the_rates_of_its_first_client() -> None:
-    rows = [["A", "lean", "9", ""], ["A", "Python", "5", "40"], ["B", "lean", "7", ""], ["B", "Python", "8", ""]]
-    table = Recorded(pages.HEADLINE_TITLE, 2, ["service", "client", "rate", "wait"], rows)
-    assert pages.excerpt("compare", table) == Recorded(
-        table.title, 1, ["service", "rate", "wait"], [["A", "9", "40"], ["B", "7", ""]]
-    )
+def test_speed_table_has_two_digits_the_ranges_and_the_versions_of_the_peers() -> None:
+    samples = {number: Sample(rate, 1, 1, 1, 1, None) for number, rate in enumerate((994, 3533, 25798))}
+    series = [Series(load, samples if load.callers > 1 else {}) for load in HEADLINE]
+    conditions = {"Holdfast": "compiled", "Redis": "7.0.15", HEADLINE_SAMPLES: "3 samples of 10 s"}
+    tables = [cost_table(series, CYCLE), cost_table(series, READ), facts(CONDITIONS_TITLE, conditions)]
+    text = pages.speed_text(Results(SETUP, {"interfaces": Result("", 1, [*map(Recorded.of, tables)])}))
+    rate = "3,500 (990\N{EN DASH}26,000)"
+    assert f"| Holdfast, HTTP |  | {rate} | {rate} |" in text
+    assert f"| Redis 7.0.15, in memory |  | {rate} |  |" in text
+    assert "*Medians of 3 samples of 10 s. Release 1.0" in text
+    assert "failed one of" in text
 
 
-def test_interface_rates_have_a_column_for_each_load_and_name_their_benchmark() -> None:
-    interfaces = [*pages.HEADLINE_INTERFACES, ("Holdfast", "gRPC, one connection")]
-    rows = [[*key, callers, f"{key[1]} at {callers}"] for callers in ("1", "64") for key in interfaces]
-    table = Recorded("Cost of a cycle", 2, ["service", "interface", "callers", "cycles/s"], rows)
-    text = pages.interface_rates_text(Results(SETUP, {"interfaces": Result("", 0, [table])}))
-    assert text.startswith("| cycles per second | 1 caller | 64 callers, own connections |\n")
-    assert "| Holdfast, HTTP | HTTP at 1 | HTTP at 64 |" in text
-    assert "one connection" not in text
-    assert "*Benchmark `interfaces`. Release 1.0" in text
+def test_page_with_the_setup_names_the_processor_of_a_table_only_if_it_differs() -> None:
+    other = replace(SETUP, machine=replace(SETUP.machine, cores=4))
+    results = Results(SETUP, {"rows": Result("", 0, []), "nodes": Result("", 0, [], other)})
+    blocks = (f"<!-- results: {name} -->\n<!-- end -->" for name in ("setup", "rows", "nodes"))
+    page = pages.page_with("".join(blocks), results)
+    assert "`rows`. Release 1.0, commit abc.*" in page
+    assert "`nodes`. Release 1.0, commit abc, 4 cores of a processor.*" in page
 
 
 def test_flood_shows_its_worst_results_among_the_interfaces() -> None:
@@ -88,8 +94,8 @@ def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
 
 def test_commands_are_those_that_ran_and_include_benchmarks_without_a_result() -> None:
     text = pages.commands_text(Results(SETUP, {"rows": Result("another command", 0, [])}))
-    assert "| `rows` | `python -m another command` |" in text
-    assert f"| `nodes` | `python -m {BENCHMARKS['nodes'].command}` |" in text
+    assert "| `rows` | `another command` |" in text
+    assert f"| `nodes` | `{BENCHMARKS['nodes'].command}` |" in text
 
 
 def test_page_says_that_a_run_has_failed_a_check() -> None:
@@ -103,15 +109,12 @@ def test_block_with_an_unknown_name_or_title_is_rejected(block: str) -> None:
         pages.page_with(f"<!-- results: {block} -->\n<!-- end -->", Results(SETUP, {"rows": Result("", 0, [RATES])}))
 
 
-def test_changed_figure_makes_the_pages_and_the_chart_outdated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    best = replace(RATES, title=pages.BEST)
-    before, after = (Results(SETUP, {"compare": Result("", 0, [each])}) for each in (best, replace(best, rows=[])))
-    page, chart = tmp_path / "page.md", tmp_path / "chart.svg"
+def test_changed_figure_makes_the_page_outdated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    before, after = (Results(SETUP, {"compare": Result("", 0, [each])}) for each in (RATES, replace(RATES, rows=[])))
+    page = tmp_path / "page.md"
     page.write_text(pages.page_with("<!-- results: compare -->\n<!-- end -->", before))
-    chart.write_text(f"<svg/>{pages.chart_stamp(before)}")
     monkeypatch.setattr(pages, "PAGES", [page])
-    monkeypatch.setattr(pages, "CHART", chart)
-    assert (pages.outdated(before), pages.outdated(after)) == ([], [page, chart])
+    assert (pages.outdated(before), pages.outdated(after)) == ([], [page])
 
 
 def test_shown_tables_are_recorded_unless_they_are_empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
