@@ -66,7 +66,7 @@ class Server:
                 stderr=log,
                 cwd=self._directory,
                 user=self._user,
-                process_group=0,
+                start_new_session=True,  # Like Holdfast's servers, because Linux may divide CPU time by session.
                 preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
             )
 
