@@ -92,13 +92,16 @@ def process_table(found: Comparison) -> Table:
 def conditions_table(found: Comparison, titles: Mapping[str, str]) -> Table:
     """Return the versions of the servers and libraries, and the figures that show whether the run is reliable."""
     samples = [sample for cycles in found.cycles for sample in cycles.samples if sample is not None]
+    during_cycles = {
+        "failed calls": f"{sum(sum(sample.errors.values()) for sample in samples):,}",
+        "cores that other programs used": with_span(Spread.of(sample.foreign_cores for sample in samples), 2),
+    }
     return facts(
         "Versions and conditions",
         {
             **{titles.get(peer, peer): version for peer, version in found.servers.items()},
             **{f"Python package {name}": version for name, version in found.libraries.items()},
-            "failed calls": f"{sum(sum(sample.errors.values()) for sample in samples):,}",
-            "cores that other programs used": with_span(Spread.of(sample.foreign_cores for sample in samples), 2),
+            **(during_cycles if samples else {}),
             "skipped measurements": str(len(found.left_out)),
         },
     )
