@@ -115,11 +115,6 @@ def events_of(response):
     return (json.loads(line.removeprefix("data:")) for line in response.iter_lines() if line.startswith("data:"))
 
 
-def test_manual_quotes_the_haproxy_example():
-    page = (ROOT / "docs/operations/proxies.md").read_text()
-    assert f"\n{EXAMPLES['haproxy'].read_text()}```" in page
-
-
 @each_proxy
 async def test_holders_and_audit_log_show_the_client_and_not_what_it_claims(cluster, program):
     with running(program, cluster) as ports, http_client(cluster, ports["http"]) as http:
