@@ -20,8 +20,8 @@ MILLION = 1e6
 RATES, ONE_POOL_RATES = (MILLION, 3e6), (1e5, 2.5e5)
 ONE_POOL, POOLS = Plan(pools_max=1, growth=1), Plan(growth=1)
 LAYOUT_COLUMNS = (
-    "operations/s", "machines", "`processes`: node", "router", "pools", "`--groups` of each", "routers of each",
-    "per machine: GB", "syncs/s", "Gbit/s",
+    "operations/s", "machines", "nodes per machine", "routers per machine", "pools", "`--groups` per pool",
+    "routers per pool", "per machine: GB", "syncs/s", "Gbit/s",
 )  # fmt: skip
 META_LEADER = "% of a core: meta leader"
 AGENTS = Clients(operations_per_s=2000, interface=Interface.AGENT)
@@ -104,7 +104,7 @@ def growth_table(planner: Planner) -> str:
         *(("founded with more groups", new, rate) for rate in ONE_POOL_RATES),
     ]
     columns = {
-        each: each.removesuffix(" of each") for each in LAYOUT_COLUMNS if each not in ("pools", "routers of each")
+        each: each.removesuffix(" per pool") for each in LAYOUT_COLUMNS if each not in ("pools", "routers per pool")
     }
     return _with_commands(loads, "cluster", columns)
 
