@@ -391,7 +391,8 @@ class Program:
         first = self._asks[-1]
         lock, who = first.lock, f"{self._who}.again {len(self._asks)}.{self._what.removeprefix(self._who + '.')}"
         first.given_up = True
-        self._failed(first)
+        if first.open:  # Otherwise the object is being reused, and its renewed grant must stay.
+            self._failed(first)
         lock._hold.options = msgspec.structs.replace(lock._hold.options, metadata=who.encode())
         self._asks.append(self._watch.asks(self._process, lock, first.terms, who))
         self._watch.world.count("state: acquire repeated at the next agent")
