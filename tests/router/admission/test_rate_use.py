@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast_common.protocol.history import Point, rate_charge
-from holdfast_common.protocol.tenants import KeyRole, Principal
+from holdfast_common.protocol.tenants import OPERATOR, KeyRole, Principal
 from holdfast_router.admission.large_reads import BYTES_PER_OPERATION, RATE_MIN, LargeReads
 from holdfast_router.admission.limiter import NOTIFICATIONS_PER_OPERATION, ROWS_PER_OPERATION, LocalLimiter, RateLimiter
 from holdfast_router.history.source import RouterSource
@@ -118,3 +118,9 @@ async def test_metrics_show_the_charges_of_a_tenant_without_operations() -> None
     page = metrics.instruments.exposition()
     metrics.instruments.close()
     assert b'holdfast_admission_charged_total{tenant="tenant1"} 7.0' in page
+
+
+def test_requests_of_the_operator_do_not_make_it_a_user_of_quotas() -> None:
+    limiter = RateLimiter({OPERATOR: quotas(100, BURST)}, LocalLimiter(lambda: 0.0))
+    limiter.charge(OPERATOR, 1)
+    assert (limiter.charged(OPERATOR), limiter.tenants()) == (0, [])
