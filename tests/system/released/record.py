@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import lzma
 import sys
+import zlib
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -18,11 +19,13 @@ import msgspec
 
 from holdfast_common.protocol import changes, usage
 from holdfast_common.protocol.frames import ENDED_BY_OWNER, Kind, OperationBatch, Options, Reason, Stamped, encode
+from holdfast_common.protocol.levels import RESTRICTING_LEVEL
 from holdfast_common.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast_common.protocol.redis_keys import HASH_PREFIX, KeyType
 from holdfast_common.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast_common.protocol.tenants import PLANS, KeyRole, Tenant, TenantState
 from holdfast_shard.machine import Control, LockMachine, MetaMachine, build_entry
+from holdfast_shard.machine.snapshots.format import CLIENTS
 from tests.shard.machine import steps as trace_steps
 from tests.shard.machine import traces
 from tests.shard.machine.lockstep import World
@@ -44,15 +47,32 @@ RARE_STEPS = (
     trace_steps.Do(Kind.UPDATE, name=1, options=Options(mode=int(KeyType.STRING), metadata=b"second", steal=True)),
 )
 """The start of one log from level 8 on. Random steps seldom make these operations succeed."""
+ANSWERS_AT, PAGES_AT = 4, 11
+"""The positions of the plain and the packed responses in a client's row of a snapshot."""
 
 Entry = tuple[int, int, bytes | None]
 
 
 def outcome(machine: LockMachine | MetaMachine) -> dict[str, Any]:
-    written = b"".join(
-        msgspec.msgpack.encode(chunk) if not isinstance(chunk, bytes) else chunk for chunk in machine.export()
-    )
-    return {"rows": machine.rows_digest(), "snapshot": sha256(written).digest()}
+    return {"rows": machine.rows_digest(), "snapshot": snapshot_digest(machine)}
+
+
+def snapshot_digest(machine: LockMachine | MetaMachine) -> bytes:
+    may_pack = isinstance(machine, LockMachine) and machine.level >= RESTRICTING_LEVEL
+    return sha256(b"".join(portable(chunk) if may_pack else chunk for chunk in machine.export())).digest()
+
+
+def portable(chunk: bytes) -> bytes:
+    """Decompress and sort a chunk's responses, whose bytes depend on zlib and whose order depends on Python's sets."""
+    kind, number, body = msgspec.msgpack.decode(chunk, type=tuple[int, int, msgspec.Raw])
+    if kind != CLIENTS:
+        return chunk
+    rows = msgspec.msgpack.decode(body)
+    for row in rows:
+        row[ANSWERS_AT].sort()
+        if len(row) > PAGES_AT:
+            row[PAGES_AT] = sorted((page, zlib.decompress(data)) for page, data in row[PAGES_AT])
+    return encode((kind, number, rows))
 
 
 def with_hash(step: Any) -> Any:

@@ -31,8 +31,10 @@ TESTS = [
     "tests/shard/backup",
     "tests/shard/node/control/test_pools.py",
     "tests/shard/node/control/test_placement.py::test_cancelled_removal_withdraws_the_replacements",
+    "tests/shard/node/serving/test_restrictions.py",
 ]
-SELECTION = ["-m", "not long", "-k", "not test_mutants and not test_model"]
+SELECTION = ["-m", "not long", "-k", "not test_mutants and not test_model and not test_sizes.py"]
+"""The tests of sizes would measure the memory of the collected logs too."""
 LOG_BYTES_MAX = 40_000
 ENTRIES_MAX = 300
 SOURCE = str(Path(holdfast_shard.machine.__file__).parent)

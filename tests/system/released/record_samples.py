@@ -6,7 +6,8 @@ Run this once for each release, on Linux. It writes ``samples/VERSION.tar.xz``, 
   and an audit file trimmed
 - ``cluster.backup``, and the directory ``restored`` that ``holdfast restore`` makes from it
 - ``founded`` and ``refounded``: the settings, record and node of ``holdfast init``, without and with that backup
-- ``machine``: like ``founded``, but with three processes, of which the last is removed. Its journals have pauses
+- ``machine``: like ``founded``, but with three processes, of which the last is removed. Its journals have pauses,
+  with and without a restriction
 - ``formed``: the directories of ``holdfast node form``, of which the first is marked as started late
 - ``history``: the history file of one of the cluster's nodes, with a floor as if it had been full
 - ``tenants.toml``: a file with a plan of its own, which has been applied to the cluster
@@ -30,7 +31,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, chdir, closing, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, chdir, closing, contextmanager, suppress
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -72,6 +73,7 @@ from .samples import (
     SAMPLES,
     audit_numbers,
     contents,
+    has_restriction,
     initialized,
     named,
     reserved_ports,
@@ -202,9 +204,10 @@ async def change_tenants(cluster: LocalCluster) -> str:
 
 
 def cause_incidents(cluster: LocalCluster, key: str) -> None:
-    """Time out, poll a Redis key and lose two holds. Wait until the history has all of that."""
+    """Pay for a list, time out, poll a Redis key and lose two holds. Wait until the history has all of that."""
     hung, overwritten = LOST_NAMES
     with holdfast.sync.connect(cluster.url, key, timeout=60) as client:
+        assert list(client.list())
         with suppress(holdfast.LockTimeout):
             client.lock("early/held", wait=0.3).acquire()
         with suppress(holdfast.LockLost), client.lock(hung, max_duration=0.2, metadata=b"order 8"):
@@ -218,7 +221,13 @@ def cause_incidents(cluster: LocalCluster, key: str) -> None:
     await_traces(cluster, 2, key)
 
 
-async def cause_downtime(cluster: LocalCluster) -> None:
+async def read_from_all_groups(url: str, key: str) -> None:
+    """Read enough names to reach a group that is down. Its operations are admitted, but not charged."""
+    async with holdfast.connect(url, key, timeout=5) as client:
+        await asyncio.gather(*(client.get(f"down/{number}") for number in range(30)), return_exceptions=True)
+
+
+async def cause_downtime(cluster: LocalCluster, key: str) -> None:
     """Stop most voters of a shard group, but not of the meta group, until the history has that event."""
     meta, *groups = map(set, await voters_of(cluster))
     stopped = next(pair for group in groups for pair in combinations(group, 2) if not meta.issuperset(pair))
@@ -236,6 +245,7 @@ async def cause_downtime(cluster: LocalCluster) -> None:
         for node in stopped:
             cluster.kill(node, signal.SIGTERM)
         await until(is_down, 120, interval_s=1)
+        await read_from_all_groups(cluster.url, key)
         for node in stopped:
             cluster.restart(node, 120)
         await until(is_over, 120, interval_s=1)
@@ -351,6 +361,16 @@ async def shrink_and_pause(url: str, keys: dict[str, str]) -> None:
             await client.try_lock(PAUSED_NAMES[1], ttl=HOUR_S)
 
 
+async def restrict(url: str, key: str) -> None:
+    """Leave responses behind in new clients of the paused tenant, until it is restricted."""
+    async with asyncio.timeout(60), AsyncExitStack() as stack:
+        while not has_restriction(Path("machine/node")):
+            client = await stack.enter_async_context(holdfast.connect(url, key, timeout=60))
+            tries = (client.try_lock(f"{PAUSED_NAMES[1]}/{number}") for number in range(200))
+            errors = await asyncio.gather(*tries, return_exceptions=True)
+            assert all(isinstance(error, holdfast.QuotaExceeded) for error in errors), "the tenant must stay paused"
+
+
 def record_machine() -> dict[str, Any]:
     """Write the folder ``machine``, and return its API key and rows."""
     folder = with_settings(Path("machine"))
@@ -360,6 +380,7 @@ def record_machine() -> dict[str, Any]:
         key = result["api_key"]
         fill_with_sdk(url, key, PREFIXES[0])
         asyncio.run(shrink_and_pause(url, result))
+        asyncio.run(restrict(url, key))
         return {"key": key, "rows": asyncio.run(rows(url, key, NAMES + PAUSED_NAMES))}
 
 
@@ -374,7 +395,7 @@ def record() -> None:
     # A new router takes an hourly reading of the usage.
     with started(SampleCluster(data, history_interval=2, trace_ratio=1)) as cluster:
         keys["paused"] = asyncio.run(change_tenants(cluster))
-        asyncio.run(cause_downtime(cluster))
+        asyncio.run(cause_downtime(cluster, keys["shop"]))
         cause_incidents(cluster, keys["shop"])
         expected = {"keys": keys, "agent": reload_agent(cluster), "voters": asyncio.run(voters_of(cluster))}
         command("backup", "cluster.backup", **cluster.environment)

@@ -17,6 +17,7 @@ import msgspec
 
 import holdfast
 import holdfast.admin
+from holdfast_common.protocol.batches import pause_request
 from holdfast_shard.siblings import port_offset
 from tests.support.polling import wait_until
 
@@ -139,6 +140,11 @@ async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
                 name: [past.reason for past in (await admin.history(name, "shop")).past] for name in LOST_NAMES
             }
     return json.loads(msgspec.json.encode(found))
+
+
+def has_restriction(data: Path) -> bool:
+    """Return whether a journal of the sample machine restricts its tenant."""
+    return any(pause_request([1], restricted=[1]) in journal.read_bytes() for journal in data.glob("**/journal-*"))
 
 
 def audit_numbers(file: Path) -> tuple[list[int], int]:
