@@ -25,7 +25,7 @@ ALWAYS = re.compile(
     r"""
       _page\.py | test_sdk_guide_programs | test_tutorial\.py | test_example_applications\.py  # examples of the manual
     | test_simulated_run_violates | test_saved_plan_passes | test_logs\.py  # each variant is a scenario
-    | \[(0\.8\.0|2fac2e1c)\]  # the newest release
+    | \[(0\.9\.0|825c0a0c)\]  # the newest release
     | \[steal- | \[proxy_vanishes-asyncio\] | simulation/test_(waiters|readiness|scenarios)\.py  # catchers of mutants
     | simulation/test_(moves|moving_clients|quotas|restores)\.py  # also catchers
     """,
@@ -35,6 +35,7 @@ ONLY_IN_FULL = re.compile(
     r"""
       loadtests/test_(?!locust|floods|elastic) | tests/(compatibility|mutants)/  # tests of benchmarks and other tools
     | released/test_(backups|changing_shape|key_recover|moves|moving_slots|pools)\.py  # clusters with older releases
+    | when_init_is_repeated\[0\.6\.0\]  # the oldest of these samples
     | test_documented_commands_install_earlier_release
     | test_go_client_has_no_data_race  # it compiles Go's standard library, which takes a minute
     """,

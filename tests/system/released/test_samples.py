@@ -18,13 +18,16 @@ from holdfast.cluster import LocalCluster
 from holdfast.fencing import TokenTooOld, files
 from holdfast_agent.saved import Passed, SavedAgent
 from holdfast_common.protocol.batches import pause_request
+from holdfast_common.protocol.history import SURCHARGED, UNCHARGED
 from holdfast_shard.formation import caught_up_groups, load_directory, node_directories
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.node.cluster.known_tokens import TOKENS_FILE, KnownTokens
 from holdfast_shard.node.cluster.late_start import LATE_MARKER_FILE
 from holdfast_shard.node.cluster.members import read_members
 from holdfast_shard.raft.disk import RealDisk
+from holdfast_shard.recorder import integrity
 from holdfast_shard.recorder.channel import FILE
+from holdfast_shard.recorder.schema import INSERTS
 from tests.shard.recorder.store import Store
 from tests.support.polling import until
 from tests.support.ports import free_addresses
@@ -40,6 +43,7 @@ from .samples import (
     SAMPLES,
     audit_numbers,
     contents,
+    has_restriction,
     initialized,
     named,
     reserved_ports,
@@ -48,10 +52,11 @@ from .samples import (
     unpack,
 )
 
-VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0")
+VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
 since_0_6 = pytest.mark.parametrize("expected", VERSIONS[1:], indirect=True)
 since_0_7 = pytest.mark.parametrize("expected", VERSIONS[2:], indirect=True)
 since_0_8 = pytest.mark.parametrize("expected", VERSIONS[3:], indirect=True)
+since_0_9 = pytest.mark.parametrize("expected", VERSIONS[4:], indirect=True)
 
 
 @pytest.fixture(params=VERSIONS)
@@ -176,6 +181,11 @@ def test_sample_machine_has_two_nodes_a_removed_one_and_pauses(expected, tmp_pat
     assert (list(offered["marks"]), rejected) == (["offer"], {"holders": [], "marks": {}})
 
 
+@since_0_9
+def test_sample_machine_has_a_restriction(expected, tmp_path):
+    assert has_restriction(tmp_path / "machine/node")
+
+
 @since_0_8
 @pytest.mark.long
 @pytest.mark.timeout(480)
@@ -216,6 +226,11 @@ def test_every_field_of_the_agents_reload_state_keeps_its_value(expected, tmp_pa
     assert {each.descriptor for caller in agent.callers for each in caller.connections} <= set(passed.others)
 
 
+@since_0_9
+def test_sample_reload_state_has_the_version_of_each_caller(expected):
+    assert {bool(caller["version"]) for caller in expected["agent"]["callers"]} == {True}
+
+
 def assert_includes(found, recorded):
     """Compare two JSON values. Objects in the first may have fields that a later release has added."""
     if isinstance(recorded, dict):
@@ -253,6 +268,19 @@ def test_sample_history_has_downtimes_peak_rates_and_the_groups_of_losses(expect
     assert all(loss["group"] for loss in bodies["LOSS"])
     assert all(state["observation"]["serving_ms"] for state in bodies["CLUSTER_STATE"])
     assert any(series["peak_rate"] for tiers in served["series"] for series in tiers)
+
+
+@since_0_9
+def test_sample_history_has_charges_above_and_below_the_admitted_operations(expected):
+    steps = [step for tiers in expected["history"]["served"]["series"] for series in tiers for step in series["steps"]]
+    assert {name for step in steps for name in step["point"]["counts"]} >= {SURCHARGED, UNCHARGED}
+
+
+@since_0_9
+def test_every_row_of_the_sample_history_matches_its_checksum(expected, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "history" / FILE)) as db:
+        assert all(integrity.verify(db, row) for table in INSERTS for row in db.execute(f"SELECT * FROM {table}"))
+        assert db.execute("SELECT 1 FROM checksums WHERE key != ''").fetchone(), "the key of a usage reading"
 
 
 @since_0_7
