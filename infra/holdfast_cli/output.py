@@ -9,7 +9,9 @@ import io
 import json
 import os
 import re
+import shutil
 import sys
+import textwrap
 import warnings
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
@@ -73,10 +75,18 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     # This avoids rich's Table, which takes seconds for ten thousand rows.
     table = [[_as_displayed(str(cell)) for cell in row] for row in (columns, *rows)]
     widths = [_column_width(map(cell_len, column)) for column in zip_longest(*table, fillvalue="")]
-    header, *lines = ("  ".join(map(pad, row, widths)).rstrip() for row in table)
+    header, *lines = _wrap_for_terminal("  ".join(map(pad, row, widths)).rstrip() for row in table)
     Console().out(header, style="bold", highlight=False)
     sys.stdout.writelines(f"{line}\n" for line in lines)
     sys.stdout.flush()
+
+
+def _wrap_for_terminal(lines: Iterable[str]) -> Iterable[str]:
+    """Wrap long lines between words, because a terminal would wrap them in the middle of a number."""
+    if not sys.stdout.isatty() or not (width := shutil.get_terminal_size((0, 0)).columns):
+        return lines
+    wrapper = textwrap.TextWrapper(width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    return map(wrapper.fill, lines)
 
 
 def _column_width(cell_widths: Iterable[int]) -> int:

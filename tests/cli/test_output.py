@@ -5,6 +5,15 @@ import json
 from holdfast_cli.output import print_json, print_rows
 
 
+def test_only_a_terminal_gets_long_rows_wrapped_between_their_numbers(capfd, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "20")
+    print_rows(("name", "token"), [("orders/7", 285383799603479)])
+    assert capfd.readouterr().out.splitlines()[1:] == ["orders/7  285383799603479"]
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    print_rows(("name", "token"), [("orders/7", 285383799603479)])
+    assert capfd.readouterr().out.splitlines()[1:] == ["orders/7", "  285383799603479"]
+
+
 def test_table_prints_names_literally_and_aligned(capfd):
     print_rows(("name", "owner"), [("a:lock:7", "[red]\x1b[2J"), ("注文", 1), ("short",)])
     assert capfd.readouterr().out.splitlines() == [
