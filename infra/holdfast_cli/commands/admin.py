@@ -63,7 +63,9 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
         return asyncio.run(call())
 
 
-def fetch_all(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit: int | None = None) -> list[T]:
+def fetch_all(
+    operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], limit: int | None = None, *, as_tenant: bool = False
+) -> list[T]:
     """Connect an admin client, and collect up to ``limit`` of the items that ``operation`` yields."""
 
     async def read_items(admin: holdfast.admin.Admin) -> list[T]:
@@ -74,7 +76,7 @@ def fetch_all(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], lim
             items.append(item)
         return items
 
-    return ask(read_items)
+    return ask(read_items, as_tenant=as_tenant)
 
 
 def format_owner(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetail) -> str:
@@ -85,7 +87,7 @@ def format_owner(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionD
 @sessions.command(name="list")
 def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
     """List the sessions of a tenant, with one row for each group that a session has used."""
-    details = sorted(fetch_all(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
+    details = sorted(_fetch_sessions(tenant), key=lambda each: (each.session, each.group))
     if as_json:
         print_json(details)
     else:
@@ -114,14 +116,18 @@ def end(
     """End a session, whichever process owns it. Its locks pass to the next waiters."""
     if SHORT_ID_CHARS <= len(session) < 2 * SESSION_ID_BYTES and set(session) <= set(string.hexdigits):
         session = _complete_session_id(session.lower(), tenant)
-    ask(lambda admin: admin.end_session(session, tenant, reason=reason))
+    ask(lambda admin: admin.end_session(session, tenant, reason=reason), as_tenant=not tenant)
     note("the session's owner was notified: the locks are free once it releases them or its lease expires")
     return Exit.OK
 
 
+def _fetch_sessions(tenant: str) -> list[SessionDetail]:
+    return fetch_all(lambda admin: admin.sessions(tenant), as_tenant=not tenant)
+
+
 def _complete_session_id(start: str, tenant: str) -> str:
     """Return the id of the only session that starts with these digits."""
-    ids = {each.session for each in fetch_all(lambda admin: admin.sessions(tenant)) if each.session.startswith(start)}
+    ids = {each.session for each in _fetch_sessions(tenant) if each.session.startswith(start)}
     if not ids:
         raise CommandError(Exit.NO, f"no session's id starts with {start}")
     if len(ids) > 1:
