@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import textwrap
 import time
 from collections.abc import Sequence
 from typing import Annotated
@@ -181,7 +180,7 @@ async def _refresh_forever(admin: Admin, tenant: str, prefix: str, limit: int, i
 
 
 def _top_table(locks: Sequence[ContendedLock], width: int) -> Table:
-    """Fit the locks into ``width`` without cutting a word: names wrap, and holders lose their last words."""
+    """Fit the locks into ``width`` without cutting a figure. A holder that has an owner shows only that."""
     rows = [_TOP_COLUMNS, *(tuple(printable(str(cell)) for cell in _top_row(each)) for each in locks)]
     numbers = fit_columns([row[1:-1] for row in rows], ("busy", "waits", "waited", "held for"), width - TEXT_CELLS_MIN)
     text_width = max(width - table_width(numbers), TEXT_CELLS_MIN) - 4  # Two gaps separate it from the numbers.
@@ -192,10 +191,10 @@ def _top_table(locks: Sequence[ContendedLock], width: int) -> Table:
         table.add_column(heading, no_wrap=True, justify="right")
     table.add_column("holder", ratio=1, overflow="fold")
     for contended, row, cells in zip(locks, rows[1:], numbers[1:], strict=True):
-        holder = textwrap.shorten(
-            row[-1], text_width - name_width, placeholder=" ...", break_long_words=False, break_on_hyphens=False
-        )
-        table.add_row(*map(Text, (row[0], *cells, holder)), style="" if contended.lock.waiters else "dim")
+        lock = contended.lock
+        owner = format_owner(lock.holders[0]) if lock.holders else ""
+        holder = f"{owner} (+{lock.holder_count - 1})" if owner and lock.holder_count > 1 else owner or row[-1]
+        table.add_row(*map(Text, (row[0], *cells, holder)), style="" if lock.waiters else "dim")
     return table
 
 

@@ -35,5 +35,6 @@ def test_narrow_terminal_shows_a_number_whole_or_not_at_all(width, monkeypatch, 
     lock = ContendedLock(LockDetail("jobs/" + "x" * 70, 0, 12345, 1, [holder], 0), 23456789, 900, 3456789)
     Console().print(contention._screen(ContendedList("shop", [lock], []), 0, ""))
     shown = capfd.readouterr().out.partition("name")[2]
-    assert {"12345"} <= set(re.findall(r"\d+", shown)) <= {"12345", "23456789", "900", "3456789", "500", "7654321"}
+    numbers = set(re.findall(r"\d+", shown))
+    assert {"12345", "7654321"} <= numbers <= {"12345", "23456789", "900", "3456789", "500", "7654321"}
     assert "…" not in shown
