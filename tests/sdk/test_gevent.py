@@ -98,3 +98,27 @@ gevent.spawn(release).join()
 print(bystander.owned())
 """
     assert await output_at(service.url, program) == "True"
+
+
+@pytest.mark.long
+async def test_ctrl_c_in_the_renewing_greenlet_reaches_the_main_one_and_costs_no_lock(service: Service) -> None:
+    program = f"""
+{PATCH}
+import signal, time, gevent, greenlet, holdfast.sync
+
+def interrupt_background(event, greenlets):
+    if isinstance(greenlets[1], gevent.Greenlet):
+        greenlet.settrace(None)
+        signal.raise_signal(signal.SIGINT)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+lock = holdfast.sync.connect().lock("a", ttl=5).acquire()
+time.sleep(0.5)
+try:
+    greenlet.settrace(interrupt_background)
+    time.sleep(15)
+except KeyboardInterrupt:
+    time.sleep(6)  # longer than the TTL
+    print(lock.held)
+"""
+    assert await output_at(service.url, program) == "True"

@@ -28,6 +28,7 @@ from holdfast._transport.threads import CallbackThread, start_thread
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
+from holdfast._util.greenlets import interrupts_forwarded
 from holdfast._util.interruptible import acquire_in_steps
 from holdfast._util.tables import members_of
 from holdfast.core.agent.hold import AgentHold
@@ -133,11 +134,12 @@ class BlockingAgentTransport(ThreadedCallbacks):
         while core.wake_ms != inf and not core.closed and self._timer_mutex.acquire(blocking=False):
             try:
                 while core.wake_ms != inf and not core.closed:
-                    left_ms = core.wake_ms - boottime_ms()
-                    if left_ms <= 0 or core.has_clock_jumped:
-                        core.advance()
-                    else:  # Sleep only briefly, because this timeout does not advance while the machine is suspended.
-                        self._alarm.acquire(timeout=min(left_ms, LOOK_MS) / 1000)
+                    with interrupts_forwarded():
+                        left_ms = core.wake_ms - boottime_ms()
+                        if left_ms <= 0 or core.has_clock_jumped:
+                            core.advance()
+                        else:  # Sleep only briefly, because this timeout stands still while the machine is suspended.
+                            self._alarm.acquire(timeout=min(left_ms, LOOK_MS) / 1000)
             finally:
                 self._timer_mutex.release()
 

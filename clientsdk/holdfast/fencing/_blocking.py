@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +13,7 @@ from functools import cache
 from typing import Any, TypeVar
 
 from holdfast._util.fork import after_fork_in_child
+from holdfast._util.greenlets import running_gevent
 from holdfast.errors import InvalidArgument
 from holdfast_common.protocol._durable import full_sync
 
@@ -58,17 +58,11 @@ async def in_thread(function: Callable[[], T]) -> T:
 
 
 def sleep(seconds: float) -> None:
-    (_gevent() or time).sleep(seconds)
+    (running_gevent() or time).sleep(seconds)
 
 
 def fsync(descriptor: int) -> None:
-    if (gevent := _gevent()) is None:
+    if (gevent := running_gevent()) is None:
         full_sync(descriptor)
     else:
         gevent.get_hub().threadpool.apply(full_sync, (descriptor,))
-
-
-def _gevent() -> Any:
-    """Return the module ``gevent`` if the caller runs in one of its greenlets, with or without monkey patching."""
-    gevent = sys.modules.get("gevent")
-    return gevent if gevent is not None and isinstance(gevent.getcurrent().parent, gevent.hub.Hub) else None

@@ -139,6 +139,25 @@ def test_leader_under_gevent_resigns_on_sigterm(order: str) -> None:
         assert process.returncode == 143
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("spawn", ["threading.Thread(target=job).start()", "ThreadPoolExecutor().submit(job)"])
+def test_sigterm_that_arrives_in_a_thread_of_gevent_ends_the_main_thread(spawn: str) -> None:
+    pytest.importorskip("gevent")
+    source = f"""
+        def job():
+            time.sleep(0.01)
+            signal.raise_signal(signal.SIGTERM)
+            work()
+        with holdfast.sync.connect().election("e", ttl=600).campaign():
+            {spawn}
+            time.sleep(600)
+    """
+    with python(GEVENT["patched first"] + program(source)) as process, holdfast.sync.connect() as client:
+        assert process.wait(30) == 143
+        with client.lock("e", wait=30):
+            assert os.path.getsize("work") == 1
+
+
 POOL = """
     pool = ThreadPoolExecutor(1)
     with holdfast.sync.connect() as client, client.election("e", ttl={ttl}).campaign():

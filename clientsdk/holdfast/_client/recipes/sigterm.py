@@ -26,6 +26,7 @@ from typing import Final
 
 from holdfast._transport import exit_handlers
 from holdfast._transport.threads import start_thread
+from holdfast._util.greenlets import raise_in_main_greenlet
 
 from .resigning import POLL_S, ms_until_succession, note_sigterm
 
@@ -107,7 +108,7 @@ class _Handler:
             # Exit between two callbacks of the event loop, so that none of the client's callbacks is interrupted.
             asyncio.get_running_loop().call_soon_threadsafe(sys.exit, EXIT_CODE)
         except RuntimeError:
-            raise SystemExit(EXIT_CODE) from None
+            raise_in_main_greenlet(SystemExit(EXIT_CODE))
 
     def _start_killer(self) -> None:
         """Start a shell that sends SIGKILL if this process outlives the grace period after SIGTERM."""
