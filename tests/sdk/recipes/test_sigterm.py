@@ -139,23 +139,40 @@ def test_leader_under_gevent_resigns_on_sigterm(order: str) -> None:
         assert process.returncode == 143
 
 
+IN_GREENLET = {
+    "a plain one": "gevent.spawn(job)",
+    "a thread": "threading.Thread(target=job).start()",
+    "a pool": "ThreadPoolExecutor().submit(job)",
+    "the SDK's": "time.sleep(0.2); greenlet.settrace(signal_next_greenlet)",
+}
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("spawn", ["threading.Thread(target=job).start()", "ThreadPoolExecutor().submit(job)"])
-def test_sigterm_that_arrives_in_a_thread_of_gevent_ends_the_main_thread(spawn: str) -> None:
+@pytest.mark.parametrize("kind", IN_GREENLET)
+def test_sigterm_in_another_greenlet_unwinds_the_main_one_once(kind: str) -> None:
     pytest.importorskip("gevent")
     source = f"""
+        import gevent, greenlet
         def job():
             time.sleep(0.01)
             signal.raise_signal(signal.SIGTERM)
-            work()
+            while True:
+                pass
+        def signal_next_greenlet(event, greenlets):
+            if isinstance(greenlets[1], gevent.Greenlet):
+                greenlet.settrace(None)
+                signal.raise_signal(signal.SIGTERM)
         with holdfast.sync.connect().election("e", ttl=600).campaign():
-            {spawn}
-            time.sleep(600)
+            try:
+                {IN_GREENLET[kind]}
+                time.sleep(600)
+            finally:
+                work(3)
     """
     with python(GEVENT["patched first"] + program(source)) as process, holdfast.sync.connect() as client:
         assert process.wait(30) == 143
         with client.lock("e", wait=30):
-            assert os.path.getsize("work") == 1
+            assert os.path.getsize("work") == 3
 
 
 POOL = """

@@ -26,7 +26,7 @@ from typing import Final
 
 from holdfast._transport import exit_handlers
 from holdfast._transport.threads import start_thread
-from holdfast._util.greenlets import raise_in_main_greenlet
+from holdfast._util.greenlets import gevent_thread, raise_in_main_greenlet
 
 from .resigning import POLL_S, ms_until_succession, note_sigterm
 
@@ -108,7 +108,7 @@ class _Handler:
             # Exit between two callbacks of the event loop, so that none of the client's callbacks is interrupted.
             asyncio.get_running_loop().call_soon_threadsafe(sys.exit, EXIT_CODE)
         except RuntimeError:
-            raise_in_main_greenlet(SystemExit(EXIT_CODE))
+            _raise_exit()
 
     def _start_killer(self) -> None:
         """Start a shell that sends SIGKILL if this process outlives the grace period after SIGTERM."""
@@ -152,6 +152,14 @@ class _Handler:
         with self._mutex:
             if not self._has_run and signal.getsignal(signal.SIGTERM) is self:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+
+def _raise_exit() -> None:
+    """Interrupt the program's running code, and under gevent also the main thread. The SDK's threads keep running."""
+    if (thread := gevent_thread()) is not None:
+        raise_in_main_greenlet(SystemExit(EXIT_CODE))
+    if thread is None or thread.name.partition(" ")[0] != "holdfast":
+        raise SystemExit(EXIT_CODE) from None
 
 
 def exit_on_sigterm() -> None:
