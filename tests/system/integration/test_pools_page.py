@@ -113,3 +113,16 @@ async def test_pool_that_is_down_takes_no_tenant_and_is_hidden_from_the_tenants_
                 await admin.create_tenant("shop", pool="second")
             assert any("of pool second has no ready leader" in each for each in (await admin.status()).troubles)
             assert (await tenant.status()).troubles == []
+
+
+@pytest.mark.long
+async def test_wait_until_settled_waits_for_a_new_pool_but_not_for_one_that_is_down(tmp_path):
+    with LocalCluster(tmp_path, shape=Shape(nodes=4, groups=1, replicas=1)) as cluster:
+        async with cluster.admin() as admin:
+            await admin.create_pool("second", groups=4)
+            state = await admin.wait_until_settled(60)
+            assert state.pools[1].ready
+            (node,) = {1, 2, 3, 4}.difference(*(each.voters for each in state.groups[:2]))
+            cluster.kill(node)
+            await admin.wait_until(lambda state: not state.pools[1].ready, 30)
+            assert (await asyncio.wait_for(admin.wait_until_settled(), 30)).settled
