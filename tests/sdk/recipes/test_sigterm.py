@@ -143,6 +143,7 @@ IN_GREENLET = {
     "a plain one": "gevent.spawn(job)",
     "a thread": "threading.Thread(target=job).start()",
     "a pool": "ThreadPoolExecutor().submit(job)",
+    "a callback": "c = holdfast.sync.connect(); (x := c.lock('x').acquire()).on_lost(job); c.force_release('x')",
     "the SDK's": "time.sleep(0.2); greenlet.settrace(signal_next_greenlet)",
 }
 
@@ -153,8 +154,8 @@ def test_sigterm_in_another_greenlet_unwinds_the_main_one_once(kind: str) -> Non
     pytest.importorskip("gevent")
     source = f"""
         import gevent, greenlet
-        def job():
-            time.sleep(0.01)
+        def job(*_):
+            time.sleep(0.2)
             signal.raise_signal(signal.SIGTERM)
             while True:
                 pass
