@@ -13,6 +13,11 @@ RECHECK_S: Final = 0.01
 """The pause before a second check. A pool worker that has just taken a job looks idle until it runs again."""
 
 
+def is_sdk_thread(thread: threading.Thread) -> bool:
+    """Return whether the SDK has started this thread for its own background work or for callbacks."""
+    return thread.name.partition(" ")[0] == "holdfast"
+
+
 def working_threads(besides: Collection[int | None] = ()) -> set[int]:
     """Return the identifiers of the threads that can still work.
 
@@ -35,7 +40,7 @@ def _scan_threads() -> set[int]:
     # Use both sources: the frames include threads that ``threading`` did not start, and ``threading`` includes gevent's
     # threads, which have no frames.
     threads, frames = threading.enumerate(), thread_frames()
-    thread_ids = {thread.ident or 0 for thread in threads if thread.name.partition(" ")[0] != "holdfast"}
+    thread_ids = {thread.ident or 0 for thread in threads if not is_sdk_thread(thread)}
     if threading.get_ident() in frames:  # Otherwise gevent assigns the ids, and the main thread would look raw.
         thread_ids |= {ident for ident, frame in frames.items() if is_raw_thread(frame)}
     idle = {

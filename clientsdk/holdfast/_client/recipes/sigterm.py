@@ -27,6 +27,7 @@ from typing import Final
 from holdfast._transport import exit_handlers
 from holdfast._transport.threads import CALLBACKS_THREAD, start_thread
 from holdfast._util.greenlets import gevent_thread, raise_in_main_greenlet
+from holdfast._util.working_threads import is_sdk_thread
 
 from .resigning import POLL_S, ms_until_succession, note_sigterm
 
@@ -158,7 +159,7 @@ def _raise_exit() -> None:
     """Interrupt the program's running code, and under gevent also the main thread. The SDK's own work goes on."""
     if (thread := gevent_thread()) is not None:
         raise_in_main_greenlet(SystemExit(EXIT_CODE))
-    if thread is None or thread.name.partition(" ")[0] != "holdfast" or thread.name == CALLBACKS_THREAD:
+    if thread is None or not is_sdk_thread(thread) or thread.name == CALLBACKS_THREAD:
         raise SystemExit(EXIT_CODE) from None
 
 
