@@ -113,10 +113,10 @@ def interrupt_background(event, greenlets):
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 lock = holdfast.sync.connect().lock("a", ttl=5).acquire()
-time.sleep(0.5)
+time.sleep(0.5)  # yields, so that the keeper starts
 try:
     greenlet.settrace(interrupt_background)
-    time.sleep(15)
+    time.sleep(15)  # until the signal
 except KeyboardInterrupt:
     time.sleep(6)  # longer than the TTL
     print(lock.held)

@@ -144,7 +144,7 @@ IN_GREENLET = {
     "a thread": "threading.Thread(target=job).start()",
     "a pool": "ThreadPoolExecutor().submit(job)",
     "a callback": "c = holdfast.sync.connect(); (x := c.lock('x').acquire()).on_lost(job); c.force_release('x')",
-    "the SDK's": "time.sleep(0.2); greenlet.settrace(signal_next_greenlet)",
+    "the SDK's": "time.sleep(0.2); greenlet.settrace(signal_next_greenlet)",  # The keeper starts during the sleep.
 }
 
 
@@ -155,7 +155,7 @@ def test_sigterm_in_another_greenlet_unwinds_the_main_one_once(kind: str) -> Non
     source = f"""
         import gevent, greenlet
         def job(*_):
-            time.sleep(0.2)
+            time.sleep(0.2)  # yields to the main greenlet
             signal.raise_signal(signal.SIGTERM)
             while True:
                 pass
@@ -166,7 +166,7 @@ def test_sigterm_in_another_greenlet_unwinds_the_main_one_once(kind: str) -> Non
         with holdfast.sync.connect().election("e", ttl=600).campaign():
             try:
                 {IN_GREENLET[kind]}
-                time.sleep(600)
+                time.sleep(600)  # until the signal
             finally:
                 work(3)
     """

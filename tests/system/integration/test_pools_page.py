@@ -116,12 +116,19 @@ async def test_pool_that_is_down_takes_no_tenant_and_is_hidden_from_the_tenants_
 
 
 @pytest.mark.long
-async def test_wait_until_settled_waits_for_a_new_pool_but_not_for_one_that_is_down(tmp_path):
+async def test_wait_until_settled_waits_for_the_leaders_of_a_new_pool(tmp_path):
+    with LocalCluster(tmp_path, shape=Shape(nodes=1, groups=1, replicas=1)) as cluster:
+        async with cluster.admin() as admin:
+            await admin.create_pool("second", groups=4)
+            assert (await admin.wait_until_settled(60)).pools[1].ready
+
+
+@pytest.mark.long
+async def test_wait_until_settled_does_not_wait_for_a_pool_that_is_down(tmp_path):
     with LocalCluster(tmp_path, shape=Shape(nodes=4, groups=1, replicas=1)) as cluster:
         async with cluster.admin() as admin:
             await admin.create_pool("second", groups=4)
-            state = await admin.wait_until_settled(60)
-            assert state.pools[1].ready
+            state = await admin.wait_until(lambda state: state.settled and state.pools[1].ready, 60)
             (node,) = {1, 2, 3, 4}.difference(*(each.voters for each in state.groups[:2]))
             cluster.kill(node)
             await admin.wait_until(lambda state: not state.pools[1].ready, 30)
