@@ -93,9 +93,9 @@ def _check_outcome_and_deadlines(result):
 
 def _check_released(cluster, results):
     """Check that the client has released each grant that reached a body, and renews no other grant."""
-    for name in {each.call.name for each in results if each.call.ttl_s != LONG_TTL_S}:
+    for name in {each.call.name for each in results if each.call.ttl_s < LONG_TTL_S}:
         await_free(cluster, name)
     released = {(each.call.name, each.token): each for each in results if each.token and each.release_s < RELEASE_S_MIN}
-    for name in {each.call.name for each in results if each.call.ttl_s == LONG_TTL_S}:
+    for name in {each.call.name for each in results if each.call.ttl_s >= LONG_TTL_S}:
         for holder in state(cluster, name)["holders"]:
             assert (name, holder["token"]) not in released, f"still held: {released[name, holder['token']]}"

@@ -9,6 +9,8 @@ import random
 import re
 import subprocess
 import threading
+import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -30,6 +32,8 @@ CALLS = 240
 SHORT_TTL_S = 2
 UNRENEWED_TTL_S = 2.5
 """The TTL by which the proxy recognizes the holds that must expire."""
+DISTURBED_ATTEMPTS = 3
+RESPITE_S = 2
 
 pytestmark = pytest.mark.long
 
@@ -68,7 +72,7 @@ def run(cluster, capfd):
     return run
 
 
-def random_call(chance, stolen, taken):
+def random_call(chance, index, stolen, taken):
     work_s = chance.choice([0, 0, 0.005, 0.05, 0.07])  # A client opens its stream after 0.05 s.
     delay_s = chance.random() * chance.choice([0.001, 0.01, 0.1])
     wait_s = chance.choice([0, 0.05, 0.3])
@@ -78,26 +82,49 @@ def random_call(chance, stolen, taken):
         name, ttl_s = taken, LONG_TTL_S
     if chance.random() < 0.5:  # No other caller or steal frees this lock if the client fails to.
         name, ttl_s = unique_text(), SHORT_TTL_S if event == "cancel" else LONG_TTL_S
-    return Call(name, ttl_s, wait_s, work_s, event, delay_s)
+    return Call(name, ttl_s + index / 1000, wait_s, work_s, event, delay_s)  # The TTL identifies the call's attempts.
 
 
-def random_cuts(chance):
+class Respite:
+    """Suspends the random faults when they keep hitting one call, which would otherwise use up its retries."""
+
+    def __init__(self):
+        self._attempts = Counter()
+        self._until = 0
+
+    def count_attempt(self, ttl_ms):
+        self._attempts[ttl_ms] += 1
+        if self._attempts[ttl_ms] > DISTURBED_ATTEMPTS:
+            self._until = time.monotonic() + RESPITE_S
+
+    @property
+    def is_active(self):
+        return time.monotonic() < self._until
+
+
+def random_cuts(chance, respite):
     unrenewed = set()
 
     def should_cut(connection, data, *, is_request):
         if is_request and (ttl_ms := re.search(rb'"ttl_ms": ?(\d+)', data)):
             (unrenewed.add if int(ttl_ms[1]) == UNRENEWED_TTL_S * 1000 else unrenewed.discard)(connection)
-        return (connection in unrenewed and b"event: kept" in data) or chance.random() < 0.02
+            if b'"wait_ms"' in data:
+                respite.count_attempt(ttl_ms[1])
+        if connection in unrenewed and b"event: kept" in data:
+            return True
+        return chance.random() < 0.02 and not respite.is_active
 
     return should_cut
 
 
 @contextmanager
-def stealing(rival, stolen, taken):
+def stealing(rival, stolen, taken, respite):
     stop = threading.Event()
 
     def steal():
         while not stop.wait(0.08):
+            if respite.is_active:
+                continue
             with suppress(NotHeld):
                 rival.force_release(taken, now=True)
             with suppress(LockTimeout):
@@ -120,9 +147,10 @@ def stress(run, rival, first_seed):
         renewed = Call(unique_text(), SHORT_TTL_S, work_s=2.5, event="share")
         blocked = Call(unique_text(), wait_s=60, event="cancel", delay_s=0.1)
         calls = [*expiring, renewed, blocked, Call(blocked.name, wait_s=0.1)]
-        calls += [random_call(chance, stolen, taken) for _ in range(CALLS)]
-        with rival.lock(blocked.name), stealing(rival, stolen, taken):
-            results = run(command, calls, random_cuts(chance))
+        calls += [random_call(chance, index, stolen, taken) for index in range(1, CALLS + 1)]
+        respite = Respite()
+        with rival.lock(blocked.name), stealing(rival, stolen, taken, respite):
+            results = run(command, calls, random_cuts(chance, respite))
         check_exclusion(results, stolen, is_taken_at_once=False)
         check_exclusion(results, taken, is_taken_at_once=True)
         assert all(each.outcome == "lost" for each in results if each.call in expiring and each.token)
