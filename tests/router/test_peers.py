@@ -8,6 +8,7 @@ import pytest
 
 from holdfast_common.protocol.relay import PAYLOAD_BYTES_MAX, RouterState
 from holdfast_router.peers import Notice, Query
+from holdfast_shard.node.relay import BROADCAST_WINDOW_S
 from tests.router.routers import Node
 from tests.support.polling import until
 
@@ -45,6 +46,17 @@ async def test_query_returns_responses_and_names_routers_that_cannot_respond(rou
 
     too_large = await first.gather(REPEAT, PAYLOAD_BYTES_MAX + 1, timeout_s=20)
     assert set(too_large.missing) == {second.own_record, third.own_record}
+
+
+async def test_starting_router_is_never_listed_as_one_of_an_earlier_release(node, routers):
+    observer, listed = routers[0].peers, set()
+    await asyncio.sleep(BROADCAST_WINDOW_S)  # After that, the node sends each change at once.
+    observer.on_change(lambda: listed.update(observer.others()))
+
+    routers.append(await node.router())
+
+    await until(lambda: routers[-1].peers.own_record in listed)
+    assert all(each.is_peer and each.has_history for each in listed)
 
 
 async def test_failing_handler_does_not_disconnect_its_router(routers):
