@@ -83,10 +83,13 @@ def _start_sender(connection: BlockingConnection, data: bytes) -> None:
     reader, writer = os.pipe()
     os.set_blocking(connection.fileno(), True)
     with open(reader, "rb") as source:
-        subprocess.run(
+        shell = subprocess.Popen(
             ["/bin/sh", "-c", _SENDER, "holdfast-release"],
             stdin=source, stdout=connection.fileno(), stderr=subprocess.DEVNULL,
-            cwd="/", env={"PATH": os.defpath}, start_new_session=True, check=True,
+            cwd="/", env={"PATH": os.defpath}, start_new_session=True,
         )  # fmt: skip
+    # gevent reaps children itself. Its wait needs SIGCHLD, which the main thread blocks while it uses the client.
+    if not type(shell).__module__.startswith("gevent"):
+        shell.wait()
     with open(writer, "w", closefd=False) as pipe:  # Only the end of the process may close it.
         print("".join(f"\\{byte:03o}" for byte in data), file=pipe)

@@ -248,6 +248,53 @@ def test_interrupted_leader_resigns_after_its_threads_have_finished(kind: str, n
     assert os.path.getsize("work") == 25
 
 
+FINITE_UNDER_GEVENT = {
+    **{kind: source for kind, source in FINITE.items() if "asyncio" not in kind},
+    "a leader in a greenlet that is killed": """
+        def lead():
+            with holdfast.sync.connect().election("e", ttl=600).campaign():
+                threading.Thread(target=work, args=[25], daemon=False).start()
+                ready()
+                time.sleep(600)
+        leader = gevent.spawn(lead)
+        try:
+            idle()
+        finally:
+            leader.kill()
+    """,
+    "a leader in a greenlet that is interrupted": """
+        def lead():
+            with holdfast.sync.connect().election("e", ttl=600).campaign():
+                threading.Thread(target=work, args=[25], daemon=False).start()
+                ready()
+                idle()
+        gevent.spawn(lead).join()
+    """,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("system_thread", ["", "import gevent; gevent.get_hub().threadpool.apply(int)"], ids=bool)
+@pytest.mark.parametrize("kind", FINITE_UNDER_GEVENT)
+def test_leader_under_gevent_resigns_on_ctrl_c_after_its_threads_have_finished(kind: str, system_thread: str) -> None:
+    pytest.importorskip("gevent")
+    interrupt = """
+        import gevent
+        leading = threading.Event()
+        ready = leading.set
+        def idle():  # A real signal could arrive in one of the threads, and end only that one.
+            leading.wait()
+            print(flush=True)
+            raise KeyboardInterrupt
+    """
+    source = program(interrupt) + textwrap.dedent(FINITE_UNDER_GEVENT[kind])
+    with python(GEVENT["patched first"] + system_thread + source) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n"
+        assert steps_under_successor(process, 0) == 0
+    assert os.path.getsize("work") == 25
+
+
 @pytest.mark.long
 def test_leader_whose_own_handler_exits_resigns_after_its_threads_have_finished() -> None:
     with leader("    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))" + FINITE["a pool"]) as process:
@@ -393,6 +440,23 @@ SIMILAR_EXITS = [
 )
 def test_leader_with_a_daemon_thread_releases_once_its_process_has_ended(kind: str) -> None:
     check_handover_after_exit(kind)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", GEVENT)
+def test_leader_under_gevent_with_a_daemon_thread_releases_once_its_process_has_ended(order: str) -> None:
+    pytest.importorskip("gevent")
+    source = f"""
+        with holdfast.sync.connect() as client, client.election("e", ttl=600).campaign():
+            threading.Thread(target=work, args=[{FOR_EVER}], daemon=True).start()
+            ready()
+            sys.exit()
+    """
+    with python(GEVENT[order] + program(source)) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n"
+        assert steps_under_successor(process, 0) == 0
+        assert process.communicate(timeout=30) == (b"", b"")
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from holdfast._transport.after_exit import release_after_exit
 from holdfast._transport.base import Transport, all_transports
 from holdfast._transport.exit_handlers import skip_exit_handlers_if
 from holdfast._util.clock import boottime_ms
+from holdfast._util.greenlets import main_greenlet_errors
 from holdfast._util.tables import members_of
 from holdfast._util.working_threads import queued_jobs, working_threads
 from holdfast.core.grant import HELD
@@ -190,6 +191,10 @@ def _is_interrupted() -> bool:
         return True
     handled: object = sys._current_exceptions().get(threading.main_thread().ident or 0)
     error = handled[1] if isinstance(handled, tuple) else handled  # Python 3.11 returns a tuple
+    return any(map(_stems_from_exit, [error, *main_greenlet_errors()]))
+
+
+def _stems_from_exit(error: object) -> bool:
     seen = set()
     while isinstance(error, BaseException) and id(error) not in seen:
         if isinstance(error, SystemExit | KeyboardInterrupt):
