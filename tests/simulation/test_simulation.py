@@ -29,6 +29,7 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "suspend-while-connecting": "a timer from before a suspend does not delay the report of a later loss",
     "timeout-beside-hold-of-killed-agent": "an acquire that times out is not blamed for a killed agent's hold",
     "groups-tick-in-turn": "replicas agree although the groups tick in turn every half second",
     "old-copy-after-acknowledgement": "an acknowledgement counts although an old copy has replaced the disk since",
