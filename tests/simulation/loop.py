@@ -258,7 +258,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self._process.world.network.listen(self._process, protocol_factory, host, port)
 
     async def getaddrinfo(self, host: str, port: int, **_: int) -> list[tuple[tuple[str, int]]]:  # type: ignore[override]  # returns only the part that callers read
-        return [((each, port),) for each in self._process.world.network.resolve(host, port)]
+        return [((each, port),) for each in self._process.world.network.resolve(host)]
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: object) -> None:
         self.signals[sig] = lambda: callback(*args)

@@ -72,11 +72,11 @@ class Network:
 
     # Connecting.
 
-    def resolve(self, name: str, port: int) -> list[str]:
-        """Return the hosts that a name stands for. ``SERVICE`` stands for all that listen on the port."""
+    def resolve(self, name: str) -> list[str]:
+        """Return the hosts that a name stands for. ``SERVICE`` stands for all nodes that listen."""
         if name != SERVICE:
             return [name]
-        hosts = sorted(host for host, listening in self.listeners if listening == port)
+        hosts = sorted({host for host, _ in self.listeners if host.startswith("node")})
         if not hosts:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return hosts

@@ -29,6 +29,7 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "only-node-moves-while-router-restarts": "a router finds a node through one of several ports of a --join name",
     "suspend-while-connecting": "a timer from before a suspend does not delay the report of a later loss",
     "timeout-beside-hold-of-killed-agent": "an acquire that times out is not blamed for a killed agent's hold",
     "groups-tick-in-turn": "replicas agree although the groups tick in turn every half second",
