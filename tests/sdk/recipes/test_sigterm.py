@@ -255,7 +255,7 @@ FINITE_UNDER_GEVENT = {
             with holdfast.sync.connect().election("e", ttl=600).campaign():
                 threading.Thread(target=work, args=[25], daemon=False).start()
                 ready()
-                time.sleep(600)
+                time.sleep(600)  # until the kill
         leader = gevent.spawn(lead)
         try:
             idle()
