@@ -60,6 +60,7 @@ def skip_unless_available(system: str) -> None:
 @needs_epoll
 async def test_keeper_takes_no_turns_while_one_thread_makes_calls(service: Service) -> None:
     program = f"""{WITHOUT_TIMERS}
+blocking.LISTEN_MS = 1e6  # On a busy machine, a call can take so long that its thread leaves it to the keeper.
 cycles()
 turns, stand_in = [], blocking.BlockingTransport._take_over_listening
 blocking.BlockingTransport._take_over_listening = lambda link: (turns.append(link), stand_in(link))
