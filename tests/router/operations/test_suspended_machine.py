@@ -1,4 +1,4 @@
-"""The timers that renew a router's holds count the time for which its machine was suspended."""
+"""The timers of a router's own clients count the time for which its machine was suspended."""
 
 import asyncio
 
