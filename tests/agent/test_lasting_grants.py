@@ -122,6 +122,16 @@ def test_release_waits_for_a_restart_although_other_requests_would_not(program, 
     assert not program.is_held(hold)
 
 
+def test_close_takes_under_two_seconds_if_the_agent_does_not_return(program):
+    program.acquire("a")
+    program.acquire("b")
+    program.end_agent()
+    began_ms = program.clock()
+    program.start(program.core.close())
+    assert program.core.closed
+    assert program.clock() - began_ms < 2_000
+
+
 @pytest.mark.parametrize("down_ms", [100, TTL_MS + 1_000])
 @pytest.mark.parametrize("by_id", [False, True])
 def test_renewed_lock_can_be_released_after_a_restart_and_its_first_deadline(program, down_ms, by_id):
