@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import select
 import time
 from pathlib import Path
 
@@ -27,5 +28,6 @@ def report(event: str, *details: object, at: float | None = None) -> None:
 
 
 def await_end_of_input() -> None:
-    while os.read(0, 1024):
+    """Wait in steps, because a signal that another thread has received does not interrupt this one."""
+    while not select.select([0], [], [], 0.2)[0] or os.read(0, 1024):
         pass
