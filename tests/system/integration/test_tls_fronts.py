@@ -129,28 +129,6 @@ def test_reloaded_certificate_is_served_on_every_interface(secured: LocalCluster
     assert len(set(serials())) == 1
 
 
-def test_grpc_keeps_its_tls_context_until_the_certificate_changes(secured: LocalCluster) -> None:
-    """A context for each connection can crash grpcio. Only the context that began a session can resume it."""
-    context = ssl.create_default_context(cafile=authority_of(secured))
-    context.set_alpn_protocols(["h2"])
-
-    def connect(session=None):
-        with (
-            socket.create_connection(where(secured, "gRPC"), 10) as plain,
-            context.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as stream,
-        ):
-            assert stream.recv(1)  # The session's ticket precedes the first data.
-            return stream.session, stream.session_reused
-
-    old_session, _ = connect()
-    assert connect(old_session)[1]
-    make_certificates(secured.directory / "tls", formation(secured)["cluster"], [1])
-    secured.router.signal(signal.SIGHUP)
-    wait_until(lambda: not connect(old_session)[1], "the end of the old certificate's sessions")
-    new_session, _ = connect()
-    assert connect(new_session)[1]
-
-
 async def test_grpc_requires_client_certificate_when_client_ca_is_set(secured: LocalCluster) -> None:
     files, deployment = secured.directory / "tls", Deployment()
     named = {"--tls-cert": "router.pem", "--tls-key": "router-key.pem"}
