@@ -10,7 +10,7 @@ import typer
 from holdfast_cli.durations import parse_seconds, parse_ttl
 
 from ._parameters import Name, Now, Reason
-from .lock import KILL_AFTER, KillAfter, Owner, run_under_lock
+from .lock import KILL_AFTER, KillAfter, Owner, SignalCommandOnly, run_under_lock
 
 
 def steal(
@@ -24,6 +24,7 @@ def steal(
     now: Now = False,
     kill_after: KillAfter = KILL_AFTER,
     owner: Owner = "",
+    signal_command_only: SignalCommandOnly = False,
 ) -> int:
     """Take the lock NAME from its holder, and run CMD while holding it.
 
@@ -40,5 +41,6 @@ def steal(
             ttl_s,
             parse_seconds(kill_after, "--kill-after"),
             owner,
+            signal_command_only,
         )
     )

@@ -202,12 +202,31 @@ class Job:
         table = read_processes()
         members = self._find_members(table)
         recipients = _without_nested_jobs(members)
-        for process in recipients:
-            if self._termination_signals.get(process.identity) != signal.SIGTERM:
-                self._termination_signals[process.identity] = signum
+        self._record_termination(signum, recipients)
         if table or signalled_group is None:
             self._signal_members(signum, [process for process in recipients if process.group != signalled_group], table)
         self._signal_members(signal.SIGCONT, members, table)  # a stopped process cannot act on the signal
+
+    def signal_command(self, signum: int, signalled_group: int | None = None) -> None:
+        """Signal only the command's own process, unless it is in the process group ``signalled_group``."""
+        with contextlib.suppress(ProcessLookupError):
+            if self._command_pid is not None and os.getpgid(self._command_pid) != signalled_group:
+                send_signal(self._command_pid, signum)
+
+    def mark_terminating(self, signum: int, group: int | None = None) -> None:
+        """Record that another sender has sent a termination signal to the whole job, or to one process group."""
+        members = self._find_members()
+        self._record_termination(signum, [process for process in members if group in (None, process.group)])
+
+    def _record_termination(self, signum: int, recipients: list[Process]) -> None:
+        for process in recipients:
+            if self._termination_signals.get(process.identity) != signal.SIGTERM:
+                self._termination_signals[process.identity] = signum
+
+    def resume(self) -> None:
+        """Continue the job's stopped processes, which could not act on a signal."""
+        table = read_processes()
+        self._signal_members(signal.SIGCONT, self._find_members(table), table)
 
     def terminate_rest(self, *, skip_signalled: bool) -> None:
         """Send TERM to the processes that have not received it yet.
