@@ -69,12 +69,17 @@ def run_release(version: str, options: list[str]) -> int:
         # In the tree, the package ``tests`` is the release's, so the plugin must be a top-level module.
         for name in ("expected_failures.py", "expected_failures.toml"):
             shutil.copy(HERE / name, tree)
+        plugins = []
+        if not (tree / "tests/ci").exists():  # Releases after 0.9.0 load their own copies.
+            for name in ("timeouts", "warm_start"):
+                shutil.copy(ROOT / f"tests/ci/{name}.py", tree)
+                plugins += ["-p", name]
         # Some tests replace PYTHONPATH with the tree.
         (tree / "sitecustomize.py").symlink_to(HERE / "aliases" / "sitecustomize.py")
         common = "tests/common" if (tree / "tests/common").is_dir() else "tests"
         paths = [*PUBLIC_TESTS, *(f"{common}/{name}" for name in COMMON_TESTS)]
         command = [
-            *(sys.executable, "-m", "pytest", "-p", "expected_failures", f"--release={version}"),
+            *(sys.executable, "-m", "pytest", "-p", "expected_failures", *plugins, f"--release={version}"),
             *("-o", f"testpaths={' '.join(paths)}", "-m", "not soak", "--continue-on-collection-errors"),
             "--tb=native",  # Other styles parse the source of each expected failure, which can crash Python 3.11.2.
         ]
