@@ -27,12 +27,20 @@ export class LockLost extends HoldfastError {
 }
 
 export interface WaitOptions {
-  /** How long the lock stays held after the program is disconnected or killed. The default is 30,000. */
+  /** The length of the lease. The default is 30,000. */
   ttlMs?: number
   /** How long to wait for other holders. It may be `Infinity`. The default is 0. */
   waitMs?: number
   /** How much longer to retry while the service is unavailable. The default is 15,000. */
   patienceMs?: number
+  /** Ends the wait, which then rejects with the signal's reason. It has no effect on a lock that is held. */
+  signal?: AbortSignal | null
+  /** Whether the lock must survive a synchronous step that outlasts the TTL. With `false`, a dead or frozen holder loses
+   * the lock within twice the TTL, and a hold of up to 50 ms needs no stream. The default is `true`. */
+  mayBlock?: boolean
+  /** The longest synchronous step that the lock must survive. A dead or frozen holder loses the lock within this time
+   * plus twice the TTL. The default is `Infinity`, or 0 with `mayBlock: false`. */
+  maxStepMs?: number
 }
 
 export type Mode = 'exclusive' | 'shared' | 'permits'
@@ -55,9 +63,6 @@ export interface LockOptions extends WaitOptions {
   now?: boolean
   /** The explanation that the previous holder of a stolen lock receives. */
   reason?: string
-  /** Whether the lock must survive a synchronous step that outlasts the TTL. With `false`, a hold of up to 50 ms needs no
-   * stream. The default is `true`. */
-  mayBlock?: boolean
 }
 
 export interface OnceOptions extends WaitOptions {

@@ -318,3 +318,109 @@ const { ran } = await holdfast.once('late', { everyMs: 3e10, ttlMs: 9000, waitMs
 assert.deepEqual([ran, requests], [true, 1])
 """
     run(program, cluster)
+
+
+@pytest.mark.parametrize(
+    "call",
+    ["withClaim({ prefix: name, ttlMs }", "once(name, { everyMs: 3e10, ttlMs }", "lead(name, { ttlMs }"],
+    ids=["claim", "once", "lead"],
+)
+def test_recipe_survives_a_first_step_that_outlasts_its_ttl(cluster, call):
+    program = f"""
+import {{ execSync }} from 'node:child_process'
+const [name, ttlMs] = ['first-step-{call[:4]}/', 3000]
+await holdfast.offer(name + 1)
+await holdfast.{call}, () => execSync('sleep 4'))
+"""
+    run(program, cluster)
+
+
+def test_lock_survives_consecutive_steps_within_their_limit_but_not_a_longer_one(cluster):
+    program = """
+import { execSync } from 'node:child_process'
+const lock = await holdfast.lock('limited', { ttlMs: 3000, maxStepMs: 4000 })
+for (let step = 0; step < 3; step++) {
+  execSync('sleep 3.9')
+  await lock.confirm()
+}
+execSync('sleep 11')
+assert.equal((await holdfast.get('limited')).held, false)
+await assert.rejects(lock.confirm(), LockLost)
+await lock.release()
+"""
+    run(program, cluster)
+
+
+def test_heartbeats_among_the_events_of_a_long_step_cause_no_loss(cluster):
+    program = r"""
+const event = (kind, left) => `event: ${kind}\ndata: {"token":1,"secret":"s","expires_in_ms":${left}}\n\n:\n\n`
+let write
+const body = new ReadableStream({ start: (stream) => (write = (text) => stream.enqueue(Buffer.from(text))) })
+globalThis.fetch = async (url) => (url.endsWith('/hold') ? new Response(body) : Response.json({}))
+write(event('granted', 60_000))
+await holdfast.withLock('a', { ttlMs: 60_000 }, () => {
+  const start = Date.now
+  Date.now = () => start() + 130_000
+  for (let left = 80_000; left <= 180_000; left += 20_000) write(event('kept', left))
+})
+"""
+    run(program, cluster)
+
+
+def test_signal_ends_a_wait_but_not_a_hold_and_other_settings_stay_accepted(cluster):
+    program = """
+const controller = new AbortController()
+await holdfast.withLock('signalled', { signal: controller.signal }, async (lock) => {
+  const options = { waitMs: Infinity, signal: AbortSignal.timeout(700) }
+  await assert.rejects(holdfast.lock('signalled', options), { name: 'TimeoutError' })
+  controller.abort()
+  while ((await holdfast.get('signalled')).waiters) await sleep(20)
+  assert.equal((await holdfast.get('signalled')).holders[0].token, lock.token)
+})
+await assert.rejects(holdfast.lock('signalled', { signal: controller.signal }), { name: 'AbortError' })
+console.warn = () => {}
+await holdfast.withLock('settings with a signal', { signal: 'SIGTERM', maxSteps: 3 }, () => {})
+await assert.rejects(holdfast.campaign('a', { signal: controller }), /signal must be an AbortSignal/)
+"""
+    run(program, cluster)
+
+
+@pytest.mark.parametrize("delay_ms", [300, 4000], ids=["late", "lost"])
+def test_grant_of_an_aborted_wait_is_freed_without_repeating_a_steal_or_a_recipe(cluster, delay_ms):
+    program = """
+const [send, waits, sent] = [fetch, {}, []]
+globalThis.fetch = async (url, request) => {
+  const { names, name = names?.[0], wait_ms: wait, steal } = JSON.parse(request.body)
+  const response = await send(url, request)
+  if (!wait && !steal && !/once|claim|campaign/.test(url)) return response
+  sent.push(name)
+  waits[name].abort()
+  return sleep(delay, response, { signal: request.signal })
+}
+const calls = {
+  shared: (name, options) => holdfast.lock(name, { mode: 'shared', ...options }),
+  permits: (name, options) => holdfast.lock(name, { mode: 'permits', capacity: 3, ...options }),
+  steal: (name, options) => holdfast.lock(name, { steal: true, ...options }),
+  campaign: (name, options) => holdfast.campaign(name, { value: 'a', ...options }),
+  once: (name, options) => holdfast.once(name, { everyMs: 3e10, ...options }, assert.fail),
+  claim: (name, options) => holdfast.claim({ names: [name], ...options }),
+}
+await Promise.all(Object.entries(calls).map(async ([kind, call]) => {
+  const name = `aborted-${delay}-${kind}`
+  const { signal } = (waits[name] = new AbortController())
+  await assert.rejects(call(name, { signal, ttlMs: 3_600_000, waitMs: 5000 }), { name: 'AbortError' })
+  while ((await holdfast.get(name)).held) await sleep(100)
+}))
+assert.deepEqual(sent.sort(), Object.keys(waits).sort())
+"""
+    run(f"const delay = {delay_ms}{program}", cluster)
+
+
+def test_claim_that_may_be_aborted_has_its_whole_ttl(cluster):
+    program = """
+await holdfast.offer('whole/1')
+const options = { prefix: 'whole/', ttlMs: 600_000, mayBlock: false, signal: new AbortController().signal }
+const { holders } = await holdfast.withClaim(options, () => holdfast.get('whole/1'))
+assert.ok(holders[0].remaining_ms > 500_000)
+"""
+    run(program, cluster)
