@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
 
 import msgspec
+
+from holdfast.errors import InvalidArgument
 
 from ..operations.holdings import Holding, Lost
 from ..operations.recipe_requests import Observed
@@ -33,7 +36,9 @@ HOLD_DESCRIPTION: Final = (
     "and `problem` on an error. "
     "If the grant has a `secret`, `expires_in_ms` counts from when this request was sent, and the lock outlasts the "
     "connection: release it with the secret, and resume it when the stream ends or the reason is `left`. Otherwise "
-    "`expires_in_ms` counts from the arrival of the event, and closing the connection releases the lock."
+    "`expires_in_ms` counts from the arrival of the event, and closing the connection releases the lock. "
+    "With `Accept: text/event-stream; max-step=0`, the stream of a resumable hold ends after two renewals, so that a "
+    "dead holder loses its lock even behind a proxy. A larger number adds that many milliseconds."
 )
 GRANT_DESCRIPTION: Final = (
     f" With `Accept: {GRANT_MEDIA_TYPE}`, the response to a resumable hold is only its grant, and the router does not "
@@ -41,6 +46,17 @@ GRANT_DESCRIPTION: Final = (
     "after 0.5 s gets a stream of comments, followed by its result as a `granted` or `problem` event."
 )
 _EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
+_MAX_STEP: Final = re.compile(r"text/event-stream[^,]{0,64};\s*max-step=([^,;\s]*)", re.IGNORECASE)
+_MILLISECONDS: Final = re.compile(r"[0-9]{1,19}")
+
+
+def max_step_ms(accept: str) -> int | None:
+    """Return the parameter ``max-step`` of an Accept header, if it has one. Raises ``InvalidArgument``."""
+    if (found := _MAX_STEP.search(accept)) is None:
+        return None
+    if not _MILLISECONDS.fullmatch(found[1]):
+        raise InvalidArgument(f"max-step must be an integer number of milliseconds, got {found[1][:24]!r}")
+    return int(found[1])
 
 
 async def watch_events(states: AsyncIterator[LockState | Coverage | Observed]) -> AsyncGenerator[bytes, None]:
@@ -61,10 +77,12 @@ async def watch_events(states: AsyncIterator[LockState | Coverage | Observed]) -
 
 
 async def hold_events(holding: Holding) -> AsyncGenerator[bytes, None]:
-    """Yield a ``granted`` event, a ``kept`` event after each renewal, and finally a ``lost`` event."""
+    """Yield a ``granted`` event, a ``kept`` event after each renewal, and a ``lost`` event after a loss."""
     item = holding.first_event()
     while not isinstance(item, Lost):
         yield event("granted" if isinstance(item, Grant) else "kept", item)
+        if holding.needs_resume():
+            return
         next_item = asyncio.ensure_future(holding.next_event())
         try:
             while not (await asyncio.wait((next_item,), timeout=PULSE_S))[0]:

@@ -394,3 +394,44 @@ async def test_hold_that_cannot_be_resumed_is_a_stream_even_if_only_the_grant_is
     request_hold(caller, GRANT_ONLY, name="not resumable", resumable=False)
     assert b"content-type: text/event-stream" in await caller.reader.readuntil(b"\r\n\r\n")
     assert "secret" not in (await event(caller))[1]
+
+
+async def test_limited_stream_ends_and_is_continued_on_its_connection_with_its_losses(
+    router: Router, dial: Dial, node: Node
+) -> None:
+    caller = await dial()
+    request_hold(caller, "text/event-stream; max-step=0", name="limited", ttl_ms=4500)
+    await caller.reader.readuntil(b"\r\n\r\n")
+    _, grant = await event(caller)
+    rest = await caller.reader.readuntil(b"0\r\n\r\n")
+    assert 1 <= rest.count(b"event: kept") == rest.count(b"event: ") <= 2
+    assert (await resume(caller, grant, 4500))[0] == "kept"
+    await router.operations.break_lock(node.caller(router), Break(name="limited"))
+    assert b'"reason":"forced"' in await caller.reader.readuntil(b"0\r\n\r\n")
+
+
+async def test_early_resume_of_a_limited_stream_does_not_renew(dial: Dial) -> None:
+    caller = await dial()
+    request_hold(caller, "text/event-stream; max-step=1000", name="continued")
+    await caller.reader.readuntil(b"\r\n\r\n")
+    _, grant = await event(caller)
+    await asyncio.sleep(0.3)
+    assert (await resume(await dial(), grant))[1]["expires_in_ms"] < grant["expires_in_ms"] - 250
+
+
+async def test_invalid_limit_on_a_step_is_refused(dial: Dial) -> None:
+    caller = await dial()
+    request_hold(caller, "text/event-stream; max-step=5s", name="invalid step")
+    assert (await caller.answer())[2]["detail"] == "max-step must be an integer number of milliseconds, got '5s'"
+
+
+async def test_recipe_gets_heartbeats_only_with_their_second_version(router: Router, dial: Dial, node: Node) -> None:
+    grant = await router.operations.acquire(node.caller(router), Acquire(name="led"))
+    caller = await dial()
+    caller.say(caller.post("/v1/campaign", b'{"name": "led", "wait_ms": 700}', Accept=HEARTBEATS))
+    assert (await caller.answer())[2]["code"] == "lock-timeout"
+    headers = {"Accept": "text/event-stream; heartbeat=2", "Idempotency_Key": "led"}
+    caller.say(caller.post("/v1/campaign", b'{"name": "led", "wait_ms": 30000}', **headers))
+    await read_heartbeats(caller)
+    await router.operations.release(node.caller(router), Release(lock_id=grant.lock_id))
+    assert (await event(caller))[1]["token"] > grant.token
