@@ -68,8 +68,8 @@ class LockServiceServicer(object):
 
     def Acquire(self, request, context):
         """Acquires a lock, waiting in its queue if necessary. Fails with ABORTED and reason LOCK_TIMEOUT if the lock is not
-        acquired within `wait`. After a timeout, a cancellation or an expired deadline, the caller neither holds the lock
-        nor remains in the queue.
+        acquired within `wait`. After a timeout, a cancellation or an expired deadline, the caller has left the queue.
+        A grant that was already on its way to a cancelled call stays held: see docs/reference/grpc.md.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
