@@ -36,7 +36,7 @@ install_optional_programs() {
   command -v npm >/dev/null || need+=(npm)
   command -v go >/dev/null || need+=(golang-go)
   command -v javac >/dev/null || need+=(default-jdk-headless)
-  command -v ruby >/dev/null || need+=(ruby)
+  ruby -rasync -e '' 2>/dev/null || need+=(ruby ruby-async)
   # For alerts, dashboards and the other files of infra/.
   command -v prometheus >/dev/null && command -v promtool >/dev/null || need+=(prometheus)
   command -v systemd-analyze >/dev/null || need+=(systemd)

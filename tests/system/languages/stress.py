@@ -7,6 +7,7 @@ stays alive, so that a forgotten stream would keep its lock.
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import combinations
 from subprocess import PIPE
 from typing import NamedTuple
@@ -92,7 +93,11 @@ def _check_outcome_and_deadlines(result):
 
 
 def _check_released(cluster, results):
-    """Check that the client has released each grant that reached a body, and renews no other grant."""
+    """Check that the client has released each grant that reached a body or a cancelled wait, and renews no other."""
+    uses = Counter(each.call.name for each in results)
+    for each in results:
+        if each.outcome == "cancelled" and not each.token and uses[each.call.name] == 1:
+            await_free(cluster, each.call.name)
     for name in {each.call.name for each in results if each.call.ttl_s < LONG_TTL_S}:
         await_free(cluster, name)
     released = {(each.call.name, each.token): each for each in results if each.token and each.release_s < RELEASE_S_MIN}

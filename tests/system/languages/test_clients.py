@@ -285,6 +285,29 @@ def test_client_honors_retry_after_and_keeps_waiting_across_requests(command, cl
     assert {body["wait_ms"] for body in bodies} == {240_000}
 
 
+class Buffered(Scripted):
+    """Confirms heartbeats, but delivers none during a wait that outlasts a client's limit on silence."""
+
+    def end_headers(self):
+        self.send_header("Holdfast-Heartbeat", "500")
+        super().end_headers()
+        if self.path == "/v1/hold":
+            time.sleep(23)
+
+
+@pytest.mark.long
+def test_waiter_that_has_received_no_heartbeat_keeps_its_request(command, cluster):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Buffered) as server:
+        server.requests, server.refusals = [], []
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with Program([*command, "120", "x"], cluster, f"http://127.0.0.1:{server.server_port}") as program:
+                assert program.said(2 * PATIENCE_S) == "held 7"
+        finally:
+            server.shutdown()
+    assert len(server.requests) == 1
+
+
 class SlowRenewals(Scripted):
     """Renews a hold with a TTL of 4 s only on its first stream, and only once the client has begun to resume it."""
 

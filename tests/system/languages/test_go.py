@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support.optional import needs
 
+from .proxy import HoldProxy
 from .scenario import Program, await_free, build_go
 
 pytestmark = [needs("go"), pytest.mark.long]
@@ -50,3 +53,22 @@ def test_requests_go_through_the_transport_that_the_program_has_wrapped(cluster,
     with Program([build_go(PROGRAM, tmp_path)], cluster) as running:
         assert [running.said(), running.said()] == ["/v1/hold", "/v1/release"]
         await_free(cluster, "wrapped")
+
+
+def test_wait_ends_before_the_deadline_but_its_error_comes_at_the_deadline(cluster, tmp_path):
+    main = """
+func main() {
+	for i := 0; i < 2; i++ {
+		ctx, cancel := context.WithTimeout(context.Background(), 4*time.Second)
+		_, err := holdfast.Client{}.Hold(ctx, "deadline", holdfast.Options{Wait: time.Minute})
+		fmt.Println(err, err == ctx.Err())
+		cancel()
+	}
+}
+"""
+    program, waits = build_go(PROGRAM.partition("func main")[0] + main, tmp_path), []
+    with HoldProxy(cluster.http_url) as proxy:
+        proxy.should_cut = lambda _, data, is_request: waits.extend(re.findall(rb'"wait_ms":(\d+)', data))
+        with Program([program], cluster, proxy.url) as running:
+            assert [running.said(), running.said()] == ["<nil> true", "context deadline exceeded true"]
+    assert 3000 < max(map(int, waits)) <= 3750

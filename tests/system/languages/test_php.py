@@ -11,8 +11,10 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
-from .scenario import Program, await_free, break_lock, php_curl, state
+from .proxy import HoldProxy
+from .scenario import PATIENCE_S, Program, await_free, break_lock, php_curl, state
 
 pytestmark = [needs("php", php_curl), pytest.mark.long]
 
@@ -98,3 +100,54 @@ if ($argc === 1) pcntl_exec(PHP_BINARY, [__FILE__, 'again']);
 """)
     with Program(["php", str(script)], cluster) as running:
         assert running.token() < running.token()
+
+
+def test_helper_survives_the_signals_that_a_worker_handles(cluster):
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('signalled');
+foreach ([SIGUSR1, SIGUSR2, SIGQUIT, SIGALRM] as $signal) {{
+    pcntl_signal($signal, fn () => null);
+    posix_kill(0, $signal);
+}}
+echo $lock->held() ? 'held' : 'lost', "\\n";
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        assert running.said() == "held"
+
+
+@pytest.mark.parametrize("helper", ["true", "false"])
+def test_lock_survives_consecutive_steps_within_their_limit_but_not_a_longer_one(cluster, helper):
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client(helper: {helper}))->lock('limited-{helper}', ttlMs: 3000, maxStepMs: 4000);
+foreach ([3.9, 3.9, 3.9, 11] as $seconds) {{
+    usleep((int) ($seconds * 1e6));
+    echo $lock->held() ? 'held' : 'lost', "\\n";
+}}
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        assert [running.said() for _ in range(4)] == ["held", "held", "held", "lost"]
+
+
+@pytest.mark.parametrize("helper", ["true", "false"])
+def test_wait_that_a_signal_handler_ends_leaves_nothing_held(cluster, helper):
+    name = f"cancelled-{helper}"
+    program = f"""
+require '{CLIENT}';
+pcntl_async_signals(true);
+pcntl_signal(SIGALRM, fn () => throw new LogicException());
+try {{
+    (new Holdfast\\Client(helper: {helper}))->lock('{name}', ttlMs: 300_000, waitMs: 60_000);
+}} catch (LogicException) {{
+    echo "cancelled\\n";
+}}
+sleep(600);
+"""
+    with HoldProxy(cluster.http_url) as proxy:
+        proxy.should_cut = lambda *_, is_request: setattr(proxy.connections[0], "passes_responses", False)
+        with Program(["php", "-r", program], cluster, proxy.url) as running:
+            wait_until(lambda: state(cluster, name)["held"], "the grant", PATIENCE_S)
+            running.process.send_signal(signal.SIGALRM)
+            assert running.said() == "cancelled"
+            await_free(cluster, name)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -189,3 +191,78 @@ end
         running.token()
         break_lock(cluster, "ending")
         assert running.said() == "forced false"
+
+
+def test_thread_releases_its_lock_when_the_program_exits(cluster):
+    program = """
+held = Queue.new
+Thread.new { Holdfast.new.hold('exiting', ttl: 300) { |lock| held << lock.token; sleep } }
+puts "held #{held.pop}"
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        assert running.said() == "(the end)"
+    await_free(cluster, "exiting")
+
+
+@pytest.mark.parametrize("options", ["ttl: 3", "ttl: 5, max_step: 12"])
+def test_step_that_keeps_the_gvl_stays_protected(cluster, options):
+    program = f"""
+require 'fiddle'
+$stdout.sync = true
+block = Fiddle::Function.new(Fiddle.dlopen(nil)['sleep'], [Fiddle::TYPE_INT], Fiddle::TYPE_INT, need_gvl: true)
+Holdfast.new.hold('{options}', {options}) {{ |lock| puts "held #{{lock.token}}"; loop {{ block.call(600) }} }}
+"""
+    with Program([*RUBY, program], cluster) as running:
+        token = running.token()
+        time.sleep(11)
+        assert [holder["token"] for holder in state(cluster, options)["holders"]] == [token]
+        if "max_step" in options:
+            await_free(cluster, options)
+
+
+def test_timeout_with_an_error_class_ends_the_wait(cluster):
+    program = """
+Holdfast.new.hold('timed') do
+  Timeout.timeout(0.5, Timeout::Error) { Holdfast.new.hold('timed', wait: 600) { puts 'held' } }
+rescue Timeout::Error
+  puts 'timed out'
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "timed out"
+
+
+def ruby_async():
+    found = subprocess.run(["ruby", "-rasync", "-e", ""], capture_output=True, check=False)
+    return "Ruby has no gem async" if found.returncode else ""
+
+
+@needs(ruby_async)
+def test_loss_under_a_fiber_scheduler_reaches_only_its_own_task_and_can_be_deferred(cluster):
+    program = """
+$VERBOSE = nil
+$stdout.sync = true
+require 'async'
+Async do |task|
+  Holdfast.new.hold('other task') do
+    task.async do
+      Holdfast.new.hold('task') do |lock|
+        Thread.handle_interrupt(Holdfast::Lost => :never) do
+          puts "held #{lock.token}"
+          sleep 0.3 while lock.held?
+          puts 'noticed'
+        end
+        sleep 600
+      end
+    rescue Holdfast::Lost => e
+      puts e.reason
+    end.wait
+  end
+  puts 'released'
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        running.token()
+        break_lock(cluster, "task")
+        assert [running.said() for _ in range(4)] == ["noticed", "forced", "released", "(the end)"]

@@ -9,8 +9,10 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from holdfast.cluster import LocalCluster
@@ -237,3 +239,45 @@ def test_seconds_are_decimal(cluster, tmp_path, option, ttl_ms):
 def test_invalid_argument_is_refused_with_its_cause(cluster, arguments, code, words):
     done = run(cluster, "sh", f"holdfast_lock {arguments} -- true")
     assert (done.returncode, words in done.stderr) == (code, True), done.stderr
+
+
+@needs("curl")
+@pytest.mark.parametrize(("shell", "stop"), [("sh", signal.SIGSTOP), ("bash", signal.SIGTSTP)])
+def test_job_keeps_its_lock_while_the_script_is_stopped_and_still_ends_at_a_loss(cluster, shell, stop):
+    name = f"stopped-{shell}"
+    script = f". {CLIENT}; holdfast_lock {name} --ttl 5 -- sh -c 'echo $$; exec sleep 600'; exit $?"
+    # Linux ignores SIGTSTP in a process group that has no parent in its session.
+    options = {"env": {**os.environ, **cluster.environment}, "stdout": subprocess.PIPE, "process_group": 0}
+    with subprocess.Popen([shell, "-c", script], **options) as process:
+        try:
+            job = int(process.stdout.readline())
+            os.killpg(process.pid, stop)
+            time.sleep(11)
+            assert psutil.Process(process.pid).status() == psutil.STATUS_STOPPED
+            assert (state(cluster, name)["held"], gone(job)) == (True, False)
+            break_lock(cluster, name)
+            await_free(cluster, name)
+            assert gone(job)
+            os.killpg(process.pid, signal.SIGCONT)
+            assert process.wait(PATIENCE_S) == 143
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@needs("curl")
+def test_signal_to_all_processes_of_a_service_reaches_the_job_once(cluster):
+    source = (
+        "import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [15]); print('ready', flush=True); "
+        "signal.sigwait([15]); print('twice' if signal.sigtimedwait([15], 2) else 'once')"
+    )
+    script = f". {CLIENT}; holdfast_lock service -- {shlex.join([sys.executable, '-c', source])}"
+    service = str(os.getpid())
+    with Program(["sh", "-c", script], cluster, SERVICE=service) as program:
+        assert program.said() == "ready"
+        everything = psutil.process_iter(["environ"])
+        for process in [each for each in everything if (each.info["environ"] or {}).get("SERVICE") == service]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.terminate()
+        assert [program.said(), program.said()] == ["once", "(the end)"]
+        await_free(cluster, "service")

@@ -81,7 +81,7 @@ def random_call(chance, index, stolen, taken):
     if event != "share" and chance.random() < 0.5:  # In Java, a second thread could be the one that learns of the loss.
         name, ttl_s = taken, LONG_TTL_S
     if chance.random() < 0.5:  # No other caller or steal frees this lock if the client fails to.
-        name, ttl_s = unique_text(), SHORT_TTL_S if event == "cancel" else LONG_TTL_S
+        name, ttl_s = unique_text(), LONG_TTL_S
     return Call(name, ttl_s + index / 1000, wait_s, work_s, event, delay_s)  # The TTL identifies the call's attempts.
 
 
