@@ -20,6 +20,7 @@ from tests.cli.processes import gone
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 
+from .proxy import HoldProxy
 from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 
 pytestmark = pytest.mark.long
@@ -281,3 +282,15 @@ def test_signal_to_all_processes_of_a_service_reaches_the_job_once(cluster):
                 process.terminate()
         assert [program.said(), program.said()] == ["once", "(the end)"]
         await_free(cluster, "service")
+
+
+@needs("curl", "busybox")
+def test_cleanup_of_a_cancelled_wait_gives_up_a_silent_router_with_the_timeout_of_busybox(cluster, tmp_path):
+    (tmp_path / "timeout").symlink_to(shutil.which("busybox"))
+    script = f"PATH={tmp_path}:$PATH; . {CLIENT}; holdfast_lock busybox --ttl 300 --wait 60 -- true"
+    with HoldProxy(cluster.http_url) as proxy:
+        proxy.should_cut = lambda each, _, is_request: setattr(each, "passes_responses", each in proxy.connections[2:])
+        with Program(["sh", "-c", script], cluster, proxy.url) as program:
+            wait_until(lambda: state(cluster, "busybox")["held"], "the grant", PATIENCE_S)
+            os.killpg(program.process.pid, signal.SIGTERM)
+            await_free(cluster, "busybox")
