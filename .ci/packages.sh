@@ -23,6 +23,7 @@ install_optional_programs() {
   compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || need+=(libfaketime)
   # For the clients in other languages.
   command -v curl >/dev/null || need+=(curl)
+  command -v busybox >/dev/null || need+=(busybox)
   command -v node >/dev/null || need+=(nodejs)
   php -r 'exit(extension_loaded("curl") ? 0 : 1);' 2>/dev/null || need+=(php-cli php-curl)
   # For Laravel's and Symfony's locks over the Redis protocol.

@@ -35,6 +35,15 @@ def _is_reaper(process: Process) -> bool:
     return len(argv) > 3 and argv[3].endswith(b"/holdfast/cli/_reaper.py")
 
 
+def _has_left_service(pid: int) -> bool:
+    """Return whether a process is outside this one's control group, as after ``su`` or ``systemd-run --scope``."""
+    try:
+        ours, theirs = (Path(f"/proc/{each}/cgroup").read_bytes().splitlines() for each in ("self", pid))
+    except OSError:
+        return False
+    return not all(map(bytes.startswith, theirs, ours))
+
+
 def _without_nested_jobs(members: list[Process]) -> list[Process]:
     """Leave out the descendants of a nested ``holdfast`` process, which forwards signals to its own command."""
     nested_runners = {process.parent for process in members if _is_reaper(process)} & {
@@ -212,6 +221,12 @@ class Job:
         with contextlib.suppress(ProcessLookupError):
             if self._command_pid is not None and os.getpgid(self._command_pid) != signalled_group:
                 send_signal(self._command_pid, signum)
+
+    def signal_outside_service(self, signum: int, *, command_only: bool) -> None:
+        """Signal the job's processes that a signal to all processes of this service has missed."""
+        for process in _without_nested_jobs(self._find_members()):
+            if (process.pid == self._command_pid or not command_only) and _has_left_service(process.pid):
+                send_signal(process.pid, signum)
 
     def mark_terminating(self, signum: int, group: int | None = None) -> None:
         """Record that another sender has sent a termination signal to the whole job, or to one process group."""

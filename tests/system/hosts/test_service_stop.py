@@ -65,4 +65,5 @@ def test_stopping_the_guides_unit_signals_the_command_once(checkout: Path, wheel
             assert signals_of_a_stop(site, unit) == [[15], [15]]
         assert signals_of_a_stop(site, f"{unit}\nKillMode=mixed") == [[15], [15]]
         assert signals_of_a_stop(site, f"{unit}\nKillSignal=SIGINT\nSendSIGHUP=yes") == [[1, 2], [1, 2]]
+        assert signals_of_a_stop(site, unit.replace(" -- ", " -- systemd-run --scope ")) == [[15], [15]]
         assert signals_of_a_stop(site, command_only) == [[15], []]
