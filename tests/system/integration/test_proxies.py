@@ -68,6 +68,7 @@ def running(program, cluster, timeout="310s"):
     ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
     text = EXAMPLES[program].read_text().replace("/etc/holdfast/tls", str(cluster.directory)).replace("310s", timeout)
     text = text.replace("check port 8424", f"source {PROXY} check")
+    text = text.replace("bind :8431", f"bind 127.0.0.1:{free_ports(1)[0]}")
     for interface, port in PORTS.items():
         text = re.sub(rf"(bind :|listen ){port}", rf"\g<1>127.0.0.1:{ports[interface]}", text).replace(" :127", " 127")
         for host, router in zip(("10.0.0.1", "10.0.0.2"), cluster.ports.values(), strict=True):
