@@ -2,7 +2,7 @@
 
 CI passes the option unless it runs in full. Each test function keeps a third of its variants. In the holders' matrix,
 each scenario and each way to hold a lock keeps an eighth. The long tests of our own tools, and most of those that run
-older releases, are left out, as is Go's race detector.
+older releases, are left out, as are Go's race detector and the holders behind real proxies.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ ONLY_IN_FULL = re.compile(
     | released/test_(backups|changing_shape|key_recover|moves|moving_slots|pools)\.py  # clusters with older releases
     | when_init_is_repeated\[0\.6\.0\]  # the oldest of these samples
     | test_documented_commands_install_earlier_release
+    | holders/test_real_proxies\.py  # it waits for the kernel's TCP timers
     | test_go_client_has_no_data_race  # it compiles Go's standard library, which takes a minute
     """,
     re.VERBOSE,

@@ -134,6 +134,14 @@ class Network:
         )
         self._run(host, "nft", table + rule)
 
+    def isolate(self, host: int) -> None:
+        """Drop all packets from and to the host until ``keep``. Unlike ``cut``, this gives its peers no error."""
+        self._run(host, "nft", "add table inet chaos")
+        for hook in ("input", "output"):
+            self._run(
+                host, "nft", f"add chain inet chaos {hook} {{ type filter hook {hook} priority 0; policy drop; }}"
+            )
+
     def keep(self, host: int) -> None:
         self._run(host, "nft", "delete table inet chaos")
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from holdfast._client.grant import GrantRecord
 from holdfast._transport.agent.aio import TaskHold
+from holdfast.core import _stalls, client
+from holdfast.core.lease import GroupClient
 from holdfast_common.protocol.frames import Reason
 from holdfast_router.operations.holdings import ConnectionHolding
+from holdfast_router.operations.resumable import ResumableHolding
 
-from .mutant import Mutant, Promise, Selection, patch
+from .mutant import Mutant, Promise, Selection, patch, patches
 
 _LOCK_LOST, _HOLDING_LOST = GrantRecord.hold_lost, ConnectionHolding.hold_lost
 
@@ -56,5 +59,23 @@ MUTANTS = (
         Promise.TOLD,
         patch(TaskHold, "lose", lambda self, reason, text="": None),
         _combinations("steal-asyncio_held_by_agent"),
+    ),
+    Mutant(
+        "a router that takes an open stream for a living holder",
+        Promise.PASSES_ON,
+        patch(ResumableHolding, "needs_resume", lambda self: False),
+        _combinations("holder_unreachable-shell", "holder_frozen-go"),
+    ),
+    Mutant(
+        "a waiter that stays with a silent router",
+        Promise.WAITER_RETRIES,
+        patches(patch(client, "DEAD_MS", 1e9), patch(_stalls, "RESULT_TIMEOUT_MS", 1e9)),
+        _combinations("router_silent_during_wait-asyncio"),
+    ),
+    Mutant(
+        "a cancelled wait that leaves its grant behind",
+        Promise.CANCELLED,
+        patch(GroupClient, "cancel", lambda self, seq, name, lease: None),
+        _combinations("cancel_during_grant-asyncio", "cancel_during_grant-cli"),
     ),
 )

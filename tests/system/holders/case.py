@@ -87,11 +87,11 @@ class Case:
 
     def start(self, *options: str, wait_s: int = WAIT_S) -> Holder:
         number = len(self._holders) + 1
-        settings = self.stage.addresses | ({"HOLDFAST_API_KEY": self.api_key} if self.api_key else {})
+        settings = self.stage.settings | ({"HOLDFAST_API_KEY": self.api_key} if self.api_key else {})
         if self.way.has(Trait.AGENT):
             settings["HOLDFAST_URL"] = self.agent.url
         given = Arguments(NAME, self.ttl_s, wait_s, self.stage.folder / f"{self.way.id}-{number}", self.stage.built)
-        holder = Holder(f"holder {number}", self.way, given, environment(**settings), *options)
+        holder = Holder(f"holder {number}", self.way, given, environment(**settings), self.stage.prefix, *options)
         self._stack.callback(holder.close)
         self._holders.append(holder)
         return holder
@@ -133,7 +133,9 @@ class Case:
         async with self.stage.starting:
             self._admin_key = (await self.stage.operator.create_tenant(self.tenant)).api_key
             await self.use_new_key()
-            connecting = holdfast.connect(self.stage.cluster.url, self._admin_key, timeout=PATIENCE_S)
+            connecting = holdfast.connect(
+                self.stage.cluster.url, self._admin_key, tls=self.stage.tls, timeout=PATIENCE_S
+            )
             self.client = await self._stack.enter_async_context(connecting)
         await self.offer()
 
@@ -187,7 +189,7 @@ class Case:
 
     async def reach_service(self) -> None:
         """Wait until a new client gets a response through the proxy."""
-        url = self.stage.addresses["HOLDFAST_URL"]
+        url = self.stage.settings["HOLDFAST_URL"]
         async with holdfast.connect(url, self._admin_key, timeout=PATIENCE_S) as client:
             await client.get("unused")
 

@@ -6,11 +6,13 @@ it. A slow machine can therefore hide an overlap, but it cannot cause a false on
 
 from __future__ import annotations
 
+import contextlib
+import time
 from collections.abc import Iterator
 from itertools import combinations
 from math import inf
 
-from .holder import Late, Timeline
+from .holder import Late, Timeline, wait_until
 
 LATE_S = 2.0
 """How long a busy machine may take to run a thread or callback that a loss has woken."""
@@ -74,6 +76,19 @@ def check_loss(holder: Timeline, signals: tuple[str, ...], deadline: float, reas
             raise Late(f"{signal!r} came {late_s:.3f} s after the deadline")
     reasons = {word for report in reports for word in report.details[1:]}
     assert not reason or reasons <= {reason}, f"the reason of the loss must be {reason!r}, got {sorted(reasons)}"
+
+
+async def seconds_until_grant(caller: Timeline, since: float, limit_s: float) -> float:
+    """Return how long after ``since`` the caller got the lock, or infinity if it has none after ``limit_s``."""
+    with contextlib.suppress(Late):
+        await wait_until(lambda: caller.first("granted"), "the grant", since + limit_s - time.monotonic())
+    return grant.at - since if (grant := caller.first("granted")) else inf
+
+
+async def check_passes_on(caller: Timeline, since: float, bound_s: float) -> None:
+    """Check that the caller gets the lock within a bound of guarantee 9. No delay excuses a failure."""
+    took_s = await seconds_until_grant(caller, since, bound_s)
+    assert took_s <= bound_s, f"{caller.label} did not get the lock within {bound_s} s"
 
 
 def describe(callers: list[Timeline]) -> str:

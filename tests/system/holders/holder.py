@@ -9,7 +9,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +25,8 @@ with over a hundred other holders."""
 POLL_S = 0.05
 LOST_EXIT_CODES = {"cli": 70, "shell": 143}
 TIMEOUT_EXIT_CODE = 75
+HOLDER_VARIABLE = "PYTEST_HOLDER"
+"""The environment variable that identifies all processes of one holder."""
 
 
 class Late(AssertionError):
@@ -46,6 +48,19 @@ async def wait_until(condition: Callable[[], object], what: str, timeout_s: floa
         if is_last_try:
             raise Late(f"waited {timeout_s} s for {what}")
         await asyncio.sleep(POLL_S)
+
+
+def _processes_with(setting: str) -> Iterator[int]:
+    for folder in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if setting.encode() in (folder / "environ").read_bytes().split(b"\0"):
+                yield int(folder.name)
+
+
+def _signal_groups(groups: set[int], number: signal.Signals) -> None:
+    for group in groups:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(group, number)
 
 
 class Report(NamedTuple):
@@ -82,13 +97,16 @@ class Timeline:
 
 
 class Holder(Timeline):
-    def __init__(self, label: str, way: Way, given: Arguments, environment: dict[str, str], *options: str) -> None:
+    def __init__(
+        self, label: str, way: Way, given: Arguments, environment: dict[str, str], prefix: list[str], *options: str
+    ) -> None:
         super().__init__(label, given.ttl_s)
         self.way = way
         self._finish = given.finish
         self._errors = Path(f"{given.finish}.errors")
         self._unread = b""
-        command = way.command(given)
+        environment = environment | {HOLDER_VARIABLE: str(given.finish), "TMPDIR": str(given.finish.parent)}
+        command = [*prefix, *way.command(given)]
         at = command.index("--") if "--" in command else len(command)
         with self._errors.open("wb") as errors:
             self._process = subprocess.Popen(
@@ -147,16 +165,26 @@ class Holder(Timeline):
 
     def kill(self) -> None:
         """Kill the program and its command at one moment, as a failure of the machine does."""
-        groups = [self._process.pid] if self._process.poll() is None else []
-        if (job := self.first("job")) and not (self.first("stopped") or self.first("killed")):
-            with contextlib.suppress(ProcessLookupError):
-                groups.append(os.getpgid(int(job.details[0])))
+        groups = self._process_groups()
         self.note("killed")
         for number in (signal.SIGSTOP, signal.SIGKILL):
-            for group in groups:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(group, number)
+            _signal_groups(groups, number)
         self._process.wait()
+
+    def freeze(self) -> None:
+        """Stop all of the holder's processes. The kernel keeps their connections open, and acknowledges data."""
+        _signal_groups(self._process_groups(), signal.SIGSTOP)
+        self.note("frozen")
+
+    def _process_groups(self) -> set[int]:
+        pids = [self._process.pid] if self._process.poll() is None else []
+        if self.way.has(Trait.COMMAND):  # The command and the processes that watch it can have their own sessions.
+            pids += _processes_with(f"{HOLDER_VARIABLE}={self._finish}")
+        groups = set()
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                groups.add(os.getpgid(pid))
+        return groups
 
     async def exit(self) -> None:
         self._process.stdin.close()

@@ -57,7 +57,22 @@ EXEMPTIONS = (
     Exemption(
         ("cancel_after_grant",),
         lambda way: not way.has(Trait.SDK),
-        "No client outlives the call to release a grant whose response was lost. The lock ends with its TTL.",
+        "Only the SDK repeats its cleanup through an outage of any length. `cancel_during_grant` has no outage.",
+    ),
+    Exemption(
+        ("holder_frozen", "holder_unreachable", "waiter_unreachable"),
+        lambda way: way.has(Trait.ROUTER_RENEWS),
+        "Guarantee 9 excepts raw `/v1/hold` and `Attach`, and the clients that must survive a step of any length.",
+    ),
+    Exemption(
+        ("holder_frozen",),
+        lambda way: way.has(Trait.AGENT_GRANTS),
+        "Guarantee 9 excepts the locks that an agent renews for a stopped process.",
+    ),
+    Exemption(
+        ("router_silent_during_wait", "cancel_during_grant"),
+        lambda way: way.has(Trait.RAW),
+        "Guarantee 9 covers only the waits of our own clients.",
     ),
     Exemption(
         ("release_in_outage",),
@@ -105,7 +120,7 @@ EXEMPTIONS = (
         "A hold ends with its connection, so another router can neither repeat nor continue it.",
     ),
     Exemption(
-        ("queue", "cancel"),
+        ("queue", "cancel", "waiter_unreachable"),
         lambda way: way.has(Trait.POLLS),
         "A Redis client has no place in the queue.",
     ),
@@ -117,10 +132,9 @@ EXEMPTIONS = (
 )
 
 
+def is_exempt(scenario_id: str, way: Way) -> bool:
+    return any(scenario_id in exemption.scenarios and exemption.covers(way) for exemption in EXEMPTIONS)
+
+
 def combinations() -> list[tuple[Scenario, Way]]:
-    return [
-        (scenario, way)
-        for scenario in SCENARIOS
-        for way in WAYS
-        if not any(scenario.id in exemption.scenarios and exemption.covers(way) for exemption in EXEMPTIONS)
-    ]
+    return [(scenario, way) for scenario in SCENARIOS for way in WAYS if not is_exempt(scenario.id, way)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 
 from .case import LONG_TTL_S, Case
@@ -20,16 +21,18 @@ LATE_NOTICE_TTL_S = 9
 """The TTL of a way that learns of a steal only towards its deadline, in the scenarios that wait for a loss."""
 
 
-def play(scenario: Scenario, ways: list[Way], built: Path) -> dict[str, str]:
+def play(
+    scenario: Scenario, ways: list[Way], built: Path, create_stage: Callable[..., Stage] = Stage
+) -> dict[str, str]:
     """Return for each way's id why it failed, or an empty string.
 
     A holder has to keep its lock only through a short outage, and cannot be on time while the proxy stands still. If a
     delay that was measured on a busy machine explains a failure, that way is played again with a longer TTL and must
-    then pass. An overlap or a wrong token always fails at once.
+    then pass. An overlap, a wrong token or a missed bound of guarantee 9 always fails at once.
     """
     failures = {}
     for factor in TTL_FACTORS:
-        results, ways = asyncio.run(_play(scenario, ways, built, factor))
+        results, ways = asyncio.run(_play(scenario, ways, built, create_stage, factor))
         failures |= results
         if not ways:
             break
@@ -42,7 +45,9 @@ def _ttl_s(scenario: Scenario, way: Way, factor: int) -> int:
     return LATE_NOTICE_TTL_S * factor if way.has(Trait.NOTICES_LATE) and 7 in scenario.guarantees else scenario.ttl_s
 
 
-async def _play(scenario: Scenario, ways: list[Way], built: Path, factor: int) -> tuple[dict[str, str], list[Way]]:
+async def _play(
+    scenario: Scenario, ways: list[Way], built: Path, create_stage: Callable[..., Stage], factor: int
+) -> tuple[dict[str, str], list[Way]]:
     inconclusive = []
 
     async def run_checks(case: Case) -> None:
@@ -75,7 +80,7 @@ async def _play(scenario: Scenario, ways: list[Way], built: Path, factor: int) -
 
     # The path of a socket has at most 107 bytes, which pytest's own folders can exceed.
     with tempfile.TemporaryDirectory(prefix="holders-") as folder:
-        stage = Stage(Path(folder), built, len(ways))
+        stage = create_stage(Path(folder), built, len(ways))
         async with stage.running(agent_reloads="agent_reload" in scenario.id):
             stalls = Stalls()
             watching = asyncio.create_task(stalls.watch())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import inspect
 import signal
@@ -11,14 +12,21 @@ from dataclasses import dataclass
 
 import holdfast
 
-from .case import LONG_TTL_S, NAME, Case
-from .holder import PATIENCE_S, START_S, Holder, wait_until
+from .case import LONG_TTL_S, NAME, Case, Rival
+from .checks import check_passes_on
+from .holder import PATIENCE_S, START_S, Holder, NotKept, wait_until
 from .ways import Trait
 
 EXPIRING_TTL_S = 4
 """The TTL of locks that are meant to expire. If a busy machine makes one expire early, the same checks hold."""
 KEPT_TTL_S = 7
 """The TTL of locks that must outlast an outage."""
+ABANDONED_TTL_S = 10
+"""The TTL of locks that must pass on within twice their TTL. It leaves room for the delays of a busy machine."""
+SILENT_ROUTER_S = 30
+"""The time within which a waiter must leave a silent router."""
+STREAM_START_S = 2
+"""A time by which the clients' and the router's timers have opened a hold's stream, or sent a first heartbeat."""
 
 
 @dataclass(frozen=True)
@@ -101,13 +109,14 @@ async def grant_without_response(case: Case) -> tuple[Holder, int]:
     return holder, (await case.holder_at_service()).token
 
 
-@scenario(6, is_fast=True)
+@scenario(6, 9, is_fast=True)
 async def cancel_after_grant(case: Case) -> None:
     """An acquire is cancelled after the service has granted it. The client releases the lock when it can."""
     holder, _ = await grant_without_response(case)
     holder.interrupt()
     await holder.ends_with("cancelled")
-    await case.stage.together("the proxy works again", case.stage.proxy.reset)
+    reset_at = await case.stage.together("the proxy works again", case.stage.proxy.reset)
+    await check_passes_on(case.rival(), reset_at, PATIENCE_S)
 
 
 # Repeated requests.
@@ -231,13 +240,6 @@ async def close(case: Case) -> None:
     holder.note("closed")
     holder.send(signal.SIGUSR1)
     await case.loses(holder, time.monotonic())
-
-
-@scenario(ttl_s=EXPIRING_TTL_S)
-async def holder_killed(case: Case) -> None:
-    holder = await case.hold()
-    case.rival()
-    holder.kill()
 
 
 @scenario(7, ttl_s=EXPIRING_TTL_S)
@@ -385,6 +387,83 @@ async def agent_paused(case: Case) -> None:
 @scenario(7, ttl_s=EXPIRING_TTL_S)
 async def agent_gone(case: Case) -> None:
     await lose_in_outage(case, "the agent is killed", case.agent.stop, lambda: None)
+
+
+# Abandoned locks. While the proxy drops data, it keeps its connections to the router open and acknowledges everything.
+
+
+async def hold_before_rival(case: Case) -> tuple[Holder, Rival]:
+    """Return a holder and the rival that waits for its lock, once the programs of all cases have started."""
+    holder = await case.hold()
+    rival = case.rival()
+    await asyncio.sleep(STREAM_START_S)
+    await case.stage.together("all holders have their locks", lambda: None)
+    if holder.first("lost") or rival.first("granted"):
+        raise NotKept(f"{holder.label} lost its lock before the fault")
+    return holder, rival
+
+
+@scenario(9, ttl_s=ABANDONED_TTL_S)
+async def holder_killed(case: Case) -> None:
+    holder, rival = await hold_before_rival(case)
+    holder.kill()
+    await check_passes_on(rival, time.monotonic(), 2 * case.ttl_s)
+
+
+@scenario(9, ttl_s=ABANDONED_TTL_S)
+async def holder_frozen(case: Case) -> None:
+    holder, rival = await hold_before_rival(case)
+    holder.freeze()
+    await check_passes_on(rival, time.monotonic(), 2 * case.ttl_s)
+    holder.kill()
+
+
+@scenario(9, ttl_s=ABANDONED_TTL_S)
+async def holder_unreachable(case: Case) -> None:
+    """The holder's network or machine fails behind the proxy."""
+    holder, rival = await hold_before_rival(case)
+    cut_at = await case.stage.together("the proxy drops everything", case.stage.proxy.drop_everything)
+    await check_passes_on(rival, cut_at, 2 * case.ttl_s)
+    holder.kill()
+
+
+@scenario(9, ttl_s=ABANDONED_TTL_S)
+async def waiter_unreachable(case: Case) -> None:
+    """The lock goes to a waiter whose machine has failed behind the proxy. The bound counts from that grant."""
+    rival = await case.rival().granted()
+    holder = await case.enqueue()
+    await case.stage.together("the proxy drops everything", case.stage.proxy.drop_everything)
+    holder.kill()
+    await rival.release()
+    await check_passes_on(case.rival(), time.monotonic(), 2 * case.ttl_s)
+
+
+@scenario(9)
+async def router_silent_during_wait(case: Case) -> None:
+    """The waiter tries again on a new connection, and gets the lock."""
+    rival = await case.rival().granted()
+    holder = await case.enqueue()
+    await asyncio.sleep(STREAM_START_S)
+    silent_at = await case.stage.together("open connections go silent", lambda: case.stage.proxy.silence(requests=True))
+    await rival.release()
+    await check_passes_on(holder, silent_at, SILENT_ROUTER_S)
+    await holder.finish()
+
+
+@scenario(6, 9)
+async def cancel_during_grant(case: Case) -> None:
+    """A wait is cancelled while its grant is on the way. The lock passes on long before its TTL ends."""
+    rival = await case.rival().granted()
+    holder = await case.enqueue()
+    await case.stage.together("the proxy drops responses", case.stage.proxy.drop_responses)
+    holder.send(signal.SIGSTOP)  # On a busy machine, it would give up its connection and open one that drops responses.
+    await rival.release()
+    await case.holder_at_service()
+    await case.stage.together("new connections work", case.stage.proxy.admit_new_connections)
+    holder.interrupt()
+    holder.send(signal.SIGCONT)
+    await check_passes_on(case.rival(), time.monotonic(), PATIENCE_S)
+    await holder.ends_with("cancelled")
 
 
 # Keys.

@@ -7,9 +7,11 @@ import contextlib
 import inspect
 import os
 import signal
+import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
@@ -29,13 +31,27 @@ def environment(**settings: str) -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in ours} | settings
 
 
+class HostedAgentProcess(AgentProcess):
+    """An agent whose command line starts with ``prefix``."""
+
+    def __init__(self, prefix: list[str], path: Path, *arguments: str, **options: Any) -> None:
+        super().__init__(path, *arguments, **options)
+        self._command[:0] = prefix
+
+
+class StageProxy(Proxy):
+    def admit_new_connections(self) -> None:
+        """Let new connections work. Those that drop data go on doing so."""
+        self._passes_requests = self._passes_responses = True
+
+
 class Agent:
     """An agent whose methods wait without blocking the event loop."""
 
     def __init__(self, stage: Stage, name: str, *options: str, can_reload: bool = False) -> None:
         self._guardian = stage.cluster.guardian
-        self._agent = AgentProcess(
-            stage.folder / f"{name}.sock", *options, env=environment(HOLDFAST_URL=stage.addresses["HOLDFAST_URL"]),
+        self._agent = HostedAgentProcess(
+            stage.prefix, stage.folder / f"{name}.sock", *options, env=environment(**stage.settings),
             executable=HOLDFAST if can_reload else None, start_new_session=True, preexec_fn=self._guardian.enlist,
         )  # fmt: skip
         self.url = self._agent.url
@@ -67,13 +83,16 @@ class Stage:
     cluster: LocalCluster
     operator: holdfast.admin.Admin
     agent: Agent
-    addresses: dict[str, str]
+    settings: dict[str, str]
     """The variables by which holders find the proxy."""
+    tls: ssl.SSLContext | None = None
 
     def __init__(self, folder: Path, built: Path, cases: int) -> None:
         self.folder = folder
         self.built = built
-        self.proxy = Proxy()
+        self.proxy = StageProxy()
+        self.prefix: list[str] = []
+        """The start of a command line that runs on the holders' machine."""
         self.faults = Timeline("stage", 0)
         self.starting = asyncio.Semaphore(STARTS_MAX)
         self.longest_fault_s = 0.0
@@ -84,20 +103,26 @@ class Stage:
     @contextlib.asynccontextmanager
     async def running(self, *, agent_reloads: bool) -> AsyncIterator[None]:
         async with contextlib.AsyncExitStack() as stack:
-            self.cluster = cluster = stack.enter_context(LocalCluster(shape=Shape(1, 2, 1)))
-            stack.enter_context(self.proxy)
-            self.addresses = {
-                "HOLDFAST_URL": "holdfast://" + self._forward(cluster.url.removeprefix("holdfast://")),
-                "HOLDFAST_HTTP_URL": "http://" + self._forward(cluster.http_url.removeprefix("http://")),
-                "HOLDFAST_GRPC": self._forward(cluster.grpc_address),
-                "HOLDFAST_RESP_URL": "redis://" + self._forward(cluster.resp_address),
-            }
+            self._start_service(stack)
             self.agent = Agent(self, "agent", can_reload=agent_reloads)
             stack.push_async_callback(self.agent.stop)
             await self.agent.start()
-            operator = holdfast.admin.connect(cluster.url, cluster.operator_key, timeout=PATIENCE_S)
+            operator = holdfast.admin.connect(
+                self.cluster.url, self.cluster.operator_key, tls=self.tls, timeout=PATIENCE_S
+            )
             self.operator = await stack.enter_async_context(operator)
             yield
+
+    def _start_service(self, stack: contextlib.AsyncExitStack) -> None:
+        """Start the cluster and the proxy, and set ``cluster`` and ``settings``."""
+        self.cluster = cluster = stack.enter_context(LocalCluster(shape=Shape(1, 2, 1)))
+        stack.enter_context(self.proxy)
+        self.settings = {
+            "HOLDFAST_URL": "holdfast://" + self._forward(cluster.url.removeprefix("holdfast://")),
+            "HOLDFAST_HTTP_URL": "http://" + self._forward(cluster.http_url.removeprefix("http://")),
+            "HOLDFAST_GRPC": self._forward(cluster.grpc_address),
+            "HOLDFAST_RESP_URL": "redis://" + self._forward(cluster.resp_address),
+        }
 
     def _forward(self, address: str) -> str:
         return f"127.0.0.1:{self.proxy.forward(address)}"

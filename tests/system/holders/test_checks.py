@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .checks import LATE_S, check_grants, check_loss
+from .checks import LATE_S, check_grants, check_loss, check_passes_on
 from .holder import Late, NotKept, Report, Timeline
 from .stalls import is_inconclusive
 
@@ -63,6 +63,14 @@ def test_check_fails_if_the_report_of_a_loss_is_missing_late_or_wrong(reports, c
     check_loss(timeline("lost 5 held", "lost 5 on_lost stolen"), ("held", "on_lost"), 5, "stolen")
     with pytest.raises(AssertionError, match=complaint):
         check_loss(timeline(*reports), ("held", "on_lost"), 5, "stolen")
+
+
+@pytest.mark.parametrize("reports", [(), ("granted 3.001 8",)], ids=["never", "late"])
+async def test_lock_that_does_not_pass_on_in_time_fails_whatever_the_delays(reports) -> None:
+    await check_passes_on(timeline("granted 3 8"), since=1, bound_s=2)
+    with pytest.raises(AssertionError, match="within 2 s") as failure:
+        await check_passes_on(timeline(*reports), since=1, bound_s=2)
+    assert not is_inconclusive(failure.value, 10, stall_s=60, outage_s=60)
 
 
 @pytest.mark.parametrize(

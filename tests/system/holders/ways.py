@@ -39,6 +39,10 @@ class Trait(enum.Flag):
     """The holder learns of a steal only when two thirds of its TTL have passed."""
     POLLS = enum.auto()
     """The caller tries again and again instead of waiting in the queue."""
+    RAW = enum.auto()
+    """The holder uses HTTP, gRPC or the Redis protocol without any of our clients."""
+    ROUTER_RENEWS = enum.auto()
+    """The router renews the lock for as long as a stream is open, without any message from the holder."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +111,7 @@ def _cli(way_id: str, *options: str, traits: Trait = Trait.NONE, recipe: str = "
 
 def _over(protocol: str, kind: str, row: str, traits: Trait, *, is_fast: bool = True) -> Way:
     command = _python(f"over_{protocol}", "--kind", kind)
-    return Way(f"{protocol}_{kind}", row, command, ("response",), traits, is_fast=is_fast)
+    return Way(f"{protocol}_{kind}", row, command, ("response",), traits | Trait.RAW, is_fast=is_fast)
 
 
 def _recipe_over(recipe: str, row: str, *, is_resumable: bool = True) -> list[Way]:
@@ -115,15 +119,27 @@ def _recipe_over(recipe: str, row: str, *, is_resumable: bool = True) -> list[Wa
     repeats = Trait.NONE if recipe == "claim" else Trait.REQUEST_ID
     variants = [("http", recipe, Trait.CALLER_RENEWS), ("grpc", recipe, Trait.CALLER_RENEWS)]
     if is_resumable:
-        variants.append(("http", f"{recipe}_resumable", Trait.NONE))
+        variants.append(("http", f"{recipe}_resumable", Trait.ROUTER_RENEWS))
     return [
         replace(_over(protocol, kind, f"HTTP and gRPC: {row}", traits | repeats, is_fast=False), recipe=recipe)
         for protocol, kind, traits in variants
     ]
 
 
-def _script(program: str, file: str) -> Callable[[Arguments], list[str]]:
-    return lambda given: [program, str(PROGRAMS / file), *given.words()]
+def _script(program: str, file: str, *options: str) -> Callable[[Arguments], list[str]]:
+    return lambda given: [program, str(PROGRAMS / file), *given.words(), *options]
+
+
+def _javascript(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE) -> Way:
+    return Way(way_id, row, _script("node", "program.mjs", *options), ("check", "signal"), traits, needs=("node",))
+
+
+def _php(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE) -> Way:
+    return Way(way_id, row, _script("php", "program.php", *options), ("check",), traits, needs=("php",))
+
+
+def _ruby(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE) -> Way:
+    return Way(way_id, row, _script("ruby", "program.rb", *options), ("exception",), traits, needs=("ruby",))
 
 
 def _go(given: Arguments) -> list[str]:
@@ -154,6 +170,7 @@ def _shell(given: Arguments) -> list[str]:
 _GRANTED = Trait.AGENT | Trait.AGENT_GRANTS
 _RENEWED = Trait.CALLER_RENEWS | Trait.REQUEST_ID
 _SESSION = _RENEWED | Trait.SESSION
+_REDIS = Trait.RAW | Trait.POLLS
 
 WAYS = (
     _sdk("asyncio", "asyncio", "lock", "asyncio", is_fast=True),
@@ -184,21 +201,26 @@ WAYS = (
     Way("steps", "`holdfast acquire`", _python("steps", "--kind", "lock"), ("response",), Trait.CALLER_RENEWS),
     _over("http", "renew", "HTTP: acquire and renew", _RENEWED),
     _over("http", "session", "HTTP: session", _SESSION),
-    _over("http", "resumable", "`/v1/hold`, resumable", Trait.REQUEST_ID),
-    _over("http", "hang_up", "`/v1/hold`, hang up to release", Trait.HANG_UP),
+    _over("http", "resumable", "`/v1/hold`, resumable", Trait.REQUEST_ID | Trait.ROUTER_RENEWS),
+    _over("http", "hang_up", "`/v1/hold`, hang up to release", Trait.HANG_UP | Trait.ROUTER_RENEWS),
     _over("grpc", "renew", "gRPC: `Acquire` and `Renew`", _RENEWED),
     _over("grpc", "keepalive", "gRPC: session by `KeepAlive`", _SESSION, is_fast=False),
-    _over("grpc", "attach", "gRPC: session by `Attach`", _SESSION),
+    _over("grpc", "attach", "gRPC: session by `Attach`", _SESSION | Trait.ROUTER_RENEWS),
     *_recipe_over("once", "`once`"),
     *_recipe_over("claim", "claim"),
     *_recipe_over("election", "election"),
     *_recipe_over("tree", "tree lock", is_resumable=False),
-    Way("redis_py", "Redis protocol: redis-py", _python("over_redis", "--kind", "lock"), ("response",), Trait.POLLS),
-    Way("redisson", "Redis protocol: Redisson", _python("over_redis", "--kind", "hash"), ("response",), Trait.POLLS),
+    Way("redis_py", "Redis protocol: redis-py", _python("over_redis", "--kind", "lock"), ("response",), _REDIS),
+    Way("redisson", "Redis protocol: Redisson", _python("over_redis", "--kind", "hash"), ("response",), _REDIS),
     Way("go", "Go client", _go, ("context",), needs=("go",), build=_build_go),
     Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
-    Way("javascript", "JavaScript client", _script("node", "program.mjs"), ("check", "signal"), needs=("node",)),
-    Way("php", "PHP client", _script("php", "program.php"), ("check",), needs=("php",)),
-    Way("ruby", "Ruby client", _script("ruby", "program.rb"), ("exception",), needs=("ruby",)),
+    _javascript("javascript", "JavaScript client", traits=Trait.ROUTER_RENEWS),
+    _javascript("javascript_nonblocking", "JavaScript client, `mayBlock: false`", "--nonblocking"),
+    _javascript("javascript_max_step", "JavaScript client, `maxStepMs`", "--max-step"),
+    _php("php", "PHP client"),
+    _php("php_no_helper", "PHP client without its helper", "--no-helper", traits=Trait.ROUTER_RENEWS),
+    _php("php_max_step", "PHP client without its helper, `maxStepMs`", "--no-helper", "--max-step"),
+    _ruby("ruby", "Ruby client", traits=Trait.ROUTER_RENEWS),
+    _ruby("ruby_max_step", "Ruby client, `max_step`", "--max-step"),
     Way("shell", "shell client", _shell, ("sigterm",), Trait.COMMAND, needs=("curl",)),
 )

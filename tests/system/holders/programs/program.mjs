@@ -2,7 +2,7 @@ import { existsSync } from 'node:fs'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { Holdfast, LockLost } from '../../../../clientsdk/languages/javascript/holdfast.mjs'
 
-const [name, ttl, wait, finish] = process.argv.slice(2)
+const [name, ttl, wait, finish, ...flags] = process.argv.slice(2)
 const now = () => Number(process.hrtime.bigint()) / 1e9
 const report = (...words) => console.log(words.join(' '))
 
@@ -23,11 +23,22 @@ async function work(lock) {
   report('stopped', now())
 }
 
+function outcomeOf(error) {
+  if (error instanceof LockLost) return 'lost'
+  if (error.name === 'AbortError') return 'cancelled'
+  return error.code === 'lock-timeout' ? 'timeout' : `error ${error}`
+}
+
+const interrupt = new AbortController()
+process.on('SIGINT', () => interrupt.abort())
+const options = { ttlMs: ttl * 1000, waitMs: wait * 1000, signal: interrupt.signal }
+if (flags.includes('--nonblocking')) options.mayBlock = false
+if (flags.includes('--max-step')) options.maxStepMs = options.ttlMs / 10
+
 try {
-  await new Holdfast().withLock(name, { ttlMs: ttl * 1000, waitMs: wait * 1000 }, work)
+  await new Holdfast().withLock(name, options, work)
   report('ended', now(), 'ok')
 } catch (error) {
-  const outcome = error instanceof LockLost ? 'lost' : error.code === 'lock-timeout' ? 'timeout' : `error ${error}`
-  report('ended', now(), outcome)
+  report('ended', now(), outcomeOf(error))
 }
 process.stdin.resume()

@@ -30,9 +30,23 @@ $work = function (Holdfast\Lock $lock) use ($finish) {
     report('stopped', now());
 };
 
+class Interrupted extends Exception
+{
+}
+
+pcntl_async_signals(true);
+pcntl_signal(SIGINT, fn () => throw new Interrupted());
+
+$options = ['ttlMs' => $ttl * 1000, 'waitMs' => $wait * 1000];
+if (in_array('--max-step', $argv)) {
+    $options['maxStepMs'] = $options['ttlMs'] / 10;
+}
+
 try {
-    (new Holdfast\Client())->withLock($name, $work, ttlMs: $ttl * 1000, waitMs: $wait * 1000);
+    (new Holdfast\Client(helper: !in_array('--no-helper', $argv)))->withLock($name, $work, ...$options);
     report('ended', now(), 'ok');
+} catch (Interrupted) {
+    report('ended', now(), 'cancelled');
 } catch (Holdfast\LockLost) {
     report('ended', now(), 'lost');
 } catch (Holdfast\HoldfastError $error) {

@@ -4,6 +4,7 @@ require_relative '../../../../clientsdk/languages/ruby/holdfast'
 
 $stdout.sync = true
 name, ttl, wait, finish = ARGV
+limit = ARGV.include?('--max-step') ? { max_step: ttl.to_f / 10 } : {}
 
 def now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
 
@@ -25,7 +26,7 @@ ensure
 end
 
 begin
-  Holdfast.new.hold(name, ttl: ttl.to_i, wait: wait.to_i) { |lock| work(lock, finish) }
+  Holdfast.new.hold(name, ttl: ttl.to_i, wait: wait.to_i, **limit) { |lock| work(lock, finish) }
   report 'ended', now, 'ok'
 rescue Holdfast::Lost
   report 'ended', now, 'lost'
