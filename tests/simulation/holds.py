@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
@@ -23,7 +24,7 @@ from tests.simulation.watch import Terms
 
 if TYPE_CHECKING:
     from tests.simulation.loop import Process
-    from tests.simulation.plan import Step
+    from tests.simulation.plan import Plan, Step
     from tests.simulation.processes import RouterMachine
 
 RENEWED_S = 0.5
@@ -34,9 +35,23 @@ STREAMS_S = (0.01, 0.1, 1.0)
 """The times after which a proxy closes the stream of a resumable hold."""
 AGAIN_S = 0.02
 HEARTBEATS = f"{MEDIA_TYPE}; heartbeat=1"
+LIMITED = f"{HEARTBEATS}; max-step=0"
 ACCEPTED = ("", HEARTBEATS, GRANT_MEDIA_TYPE, f"{GRANT_MEDIA_TYPE}, {HEARTBEATS}")
 """The values of the ``Accept`` header with which holds are requested, by the number of the step."""
 _EVENT = re.compile(rb"event: (\w+)\ndata: (.*)\n\n")
+
+
+def with_limited_renewals(plan: Plan) -> Plan:
+    """Make half of the resumable holds limit their renewals, as the single-file clients do."""
+    chance = random.Random(f"{plan.seed}/limited renewals")
+
+    def redraw(step: Step) -> Step:
+        return replace(step, limits_renewals=chance.random() < 0.5) if step.what == "keep_resumable" else step
+
+    clients = (
+        replace(each, workers=tuple(tuple(map(redraw, steps)) for steps in each.workers)) for each in plan.clients
+    )
+    return replace(plan, clients=tuple(clients))
 
 
 class _Event(NamedTuple):
@@ -160,6 +175,8 @@ class HoldCaller(Caller):
         asked.runs_out = True  # A router that dies, or a release that gets no response, leaves the lock to expire.
         once = self._request_id("hold") if mode and step.flag and self._watch.first_level >= HARDENED_LEVEL else ""
         accept = ACCEPTED[step.number % len(ACCEPTED)]
+        if step.limits_renewals:
+            accept = accept.replace(HEARTBEATS, LIMITED) or LIMITED
         copies: list[_Events] = []
         event = None
         try:
@@ -190,6 +207,11 @@ class HoldCaller(Caller):
             "resumable hold" if hold.secret else "hold fell back to a connection" if mode else "hold by a connection"
         )
 
+    async def _resume(self, hold: _Hold, step: Step, through: RouterMachine | None = None) -> _Event:
+        fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}
+        accept = LIMITED if step.limits_renewals else ""
+        return await self._open(hold, "hold/resume", fields, through=through, accept=accept)
+
     async def _follow(self, hold: _Hold, event: _Event | None = None) -> bool:
         """Read the stream to its end. Return whether the lock was lost."""
         with contextlib.suppress(NoAnswer):
@@ -209,12 +231,11 @@ class HoldCaller(Caller):
             await asyncio.sleep(hold.remaining())
 
     async def _follow_and_resume(self, hold: _Hold, step: Step) -> None:
-        fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}
         is_open = True
         while hold.held:
             try:
                 async with asyncio.timeout(self._chance.choice(STREAMS_S)):
-                    event = None if is_open else await self._open(hold, "hold/resume", fields)
+                    event = None if is_open else await self._resume(hold, step)
                     if event is not None and event.name == "kept":
                         self._count("hold resumed")
                     if await self._follow(hold, event):

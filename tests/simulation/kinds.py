@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from tests.simulation.change_plans import draw_changing_plan
 from tests.simulation.disk_plans import with_slow_disks
+from tests.simulation.holds import with_limited_renewals
 from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
 from tests.simulation.machine_plans import draw_machine_plan
@@ -140,5 +141,5 @@ def kind_of(seed: int) -> str:
 
 def make_plan(seed: int, kind: str = "") -> Plan:
     """Return the plan of a seed. Without a ``kind``, the default mix chooses one."""
-    plan = KINDS[kind or kind_of(seed)].draw(seed)
+    plan = with_limited_renewals(KINDS[kind or kind_of(seed)].draw(seed))
     return plan if plan.founds else _sometimes(plan, memory=(with_shortages, 0.15), rebalancing=(with_rebalancing, 0.3))

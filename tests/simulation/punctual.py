@@ -201,14 +201,13 @@ class _PunctualCaller(SessionCaller, HoldCaller):
             stream.hang_up()
 
     async def _follow_and_resume(self, hold: _Hold, step: Step) -> None:
-        fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}
         renewer = _Renewer(self._application, hold.lease, step)
 
         async def resume(router: RouterMachine) -> None:
             hold.stream.hang_up()
             own = copy.copy(hold)  # It shares the lease, but gets a stream of its own.
             try:
-                event = await self._open(own, "hold/resume", fields, through=router)
+                event = await self._resume(own, step, router)
                 while event.name == "kept":
                     own.extend(event.fields)
                     renewer.expect_event()
