@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import math
 import resource
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from holdfast_common.protocol.limits import CONNECTIONS_MAX
 
+from ._heap import heap_size
 from .connections import RESERVE_DIVISOR
 
 THRESHOLDS: Final = (5_000, 5, 2_000)
@@ -26,11 +27,14 @@ Collecting the youngest generation costs about 0.4 us per garbage object, so 5,0
 contain millions of objects, is scanned as rarely as possible.
 """
 
-GROWTH_BLOCKS: Final = 100_000
-"""The heap growth, in memory blocks, after which live objects are frozen (``gc.freeze``).
-
-It corresponds to about 20,000 held locks, which take the collector about 10 ms to scan.
-"""
+GROWTH_FACTOR: Final = 1.5
+"""The growth since the last collection of the whole heap at which the next one is due."""
+STATE_PAUSE_S_MAX: Final = 0.2
+"""The longest such collection in a server with a large state, whose replicas would all pause together."""
+BLOCK_SCAN_S_MIN: Final = 0.25e-6
+"""The time that a collection is expected to take for each memory block, unless the last one was slower."""
+MEASURING_SHARE_MAX: Final = 0.002
+"""The largest share of a server's time for measuring its heap, which is slower if that is large or fragmented."""
 
 UNFROZEN_MAX: Final = 15_000
 """The number of objects above which a server with a large state freezes them. A held lock has three, unless the
@@ -47,41 +51,38 @@ FREEING_STEP_S: Final = 0.002
 FREEING_PAUSE_S: Final = 0.010
 
 
-class _HeapFreezer:
-    """A garbage collector callback that freezes all live objects whenever the heap has grown by ``GROWTH_BLOCKS``.
+class _HeapCollector:
+    """Collects the whole heap, including frozen objects, whenever it has grown by ``GROWTH_FACTOR``.
 
-    Scanning a million held locks pauses all replicas at once for 0.7 s, and reference counting frees their rows anyway.
-    Frozen objects are still freed that way. Only those that later become cyclic garbage leak, such as a connection that
-    was open at the time of the freeze.
+    This bounds the memory of old reference cycles, which any release of a library can add.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, pause_s_max: float) -> None:
         self._loop = loop
-        self._baseline_heap_blocks = sys.getallocatedblocks()
-        self._is_freeze_scheduled = False
+        self._pause_s_max = pause_s_max
+        self._baseline = heap_size()
+        self._block_scan_s = BLOCK_SCAN_S_MIN
 
-    def __call__(self, phase: str, info: dict[str, Any]) -> None:
-        """Schedule a freeze if the heap has grown enough. The collector calls this before and after each run."""
-        if phase != "stop" or info["generation"] == 0 or self._is_freeze_scheduled or self._loop.is_closed():
-            return
-        blocks = sys.getallocatedblocks()
-        if blocks > self._baseline_heap_blocks + GROWTH_BLOCKS:
-            self._is_freeze_scheduled = True
-            # A collection cannot be started from inside the collector's callback.
-            self._loop.call_soon_threadsafe(self._freeze)
-        elif blocks < self._baseline_heap_blocks:
-            self._baseline_heap_blocks = blocks
-
-    def _freeze(self) -> None:
-        _freeze_live_objects()
-        self._baseline_heap_blocks = sys.getallocatedblocks()
-        self._is_freeze_scheduled = False
+    def check_periodically(self) -> None:
+        started = time.thread_time()
+        size = heap_size()
+        interval_s = max(TURNOVER_CHECK_S, (time.thread_time() - started) / MEASURING_SHARE_MAX)
+        has_grown = any(now > GROWTH_FACTOR * before for now, before in zip(size, self._baseline, strict=True))
+        # With PYTHONMALLOC=malloc, Python counts no blocks, and the pause is unknown.
+        blocks = size.blocks or math.inf
+        if has_grown and blocks * self._block_scan_s <= self._pause_s_max:
+            gc.unfreeze()
+            _freeze_live_objects()
+            self._block_scan_s = max(BLOCK_SCAN_S_MIN, (time.thread_time() - started) / blocks)
+            self._baseline = heap_size()
+        self._loop.call_later(interval_s, self.check_periodically)
 
 
 class _StateFreezer:
     """A garbage collector callback that freezes all live objects as soon as there are ``UNFROZEN_MAX`` new ones.
 
-    No collection then scans many more, however large the state is. Cycles can leak as with :class:`_HeapFreezer`.
+    No collection then scans many more, however large the state is. Scanning a million held locks would pause all
+    replicas at once for 0.7 s. Reference counting still frees frozen objects, unless they are part of a cycle.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -116,7 +117,7 @@ class _StateFreezer:
 
 
 def _freeze_live_objects() -> None:
-    # Collect first, because garbage that is frozen is never freed.
+    # Collect first, because garbage that is frozen may never be freed.
     gc.collect()
     gc.freeze()
 
@@ -148,17 +149,17 @@ def freezing_new_objects() -> Iterator[None]:
 def tune_collector(*, has_large_state: bool = False) -> None:
     """Freeze the objects created during startup, and make later collections short and rare.
 
-    Call this on the event loop once the server is running. ``has_large_state`` also keeps the pauses short while the
-    state is replaced without growing. It does not suit a server whose objects are mostly connections, which would leak.
+    Call this on the event loop once the server is running. ``has_large_state`` keeps the pauses short however
+    large the heap is. It does not suit a server whose objects are mostly connections, whose cycles could then leak.
     """
     _freeze_live_objects()
     gc.set_threshold(*THRESHOLDS)
+    loop = asyncio.get_running_loop()
+    _HeapCollector(loop, STATE_PAUSE_S_MAX if has_large_state else math.inf).check_periodically()
     if has_large_state:
-        freezer = _StateFreezer(asyncio.get_running_loop())
+        freezer = _StateFreezer(loop)
         gc.callbacks.append(freezer)
         freezer.check_periodically()
-    else:
-        gc.callbacks.append(_HeapFreezer(asyncio.get_running_loop()))
 
 
 def free_gradually(loop: asyncio.AbstractEventLoop, steps: Iterator[None]) -> None:

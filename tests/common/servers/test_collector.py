@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ctypes
 import subprocess
 import sys
+
+import pytest
 
 PROGRAM = """
 import asyncio
 import gc
-from holdfast_common.servers.process import GROWTH_BLOCKS, THRESHOLDS, freezing_new_objects, tune_collector
+from holdfast_common.servers.process import THRESHOLDS, freezing_new_objects, tune_collector
 
 
 def held(count):
@@ -26,40 +29,19 @@ class Cycle:
         Cycle.alive -= 1
 
 
-async def collected():
-    gc.collect(1)
-    await asyncio.sleep(0.01)
-
-
 async def main():
     Cycle()
     with freezing_new_objects():
         assert Cycle.alive == 0, "earlier garbage is collected first"
         runs = gc.get_stats()
-        loaded = held(GROWTH_BLOCKS)
+        loaded = held(100_000)
     assert gc.get_stats() == runs and gc.isenabled(), "the state is not scanned"
     assert not any(each is loaded for each in gc.get_objects()), "the state is frozen"
     tune_collector()
     assert gc.get_threshold() == THRESHOLDS
-    before = gc.get_freeze_count()
-    few = held(GROWTH_BLOCKS // 10)
-    await collected()
-    assert gc.get_freeze_count() <= before, "nothing has grown much"
-    cycles = [Cycle() for _ in range(10)]
-    gc.collect(1)
-    cycles.clear()
-    assert Cycle.alive == 10, "old garbage"
-    rows = held(2 * GROWTH_BLOCKS)
-    await collected()
-    assert gc.get_freeze_count() > before + GROWTH_BLOCKS, "new live objects are frozen"
-    assert Cycle.alive == 0, "old garbage is collected before freezing"
     kept = gc.get_freeze_count()
-    rows.clear()
-    assert gc.get_freeze_count() < kept - GROWTH_BLOCKS, "frozen objects are still freed"
-    await collected()
-    rows = held(2 * GROWTH_BLOCKS)
-    await collected()
-    assert gc.get_freeze_count() > kept - GROWTH_BLOCKS // 2, "objects are frozen again after the heap has shrunk"
+    loaded.clear()
+    assert gc.get_freeze_count() < kept - 90_000, "frozen objects are still freed"
     for _ in range(10):
         Cycle()
     gc.collect()
@@ -141,6 +123,34 @@ async def main():
 asyncio.run(main())
 """
 
+FROZEN_CYCLES = """
+import asyncio
+import gc
+import weakref
+from holdfast_common.servers import process
+
+
+class Cycle:
+    def __init__(self):
+        self.me, self.data = self, {data}
+
+
+async def main():
+    state = [str(number) for number in range({state})]
+    process.TURNOVER_CHECK_S, process.MEASURING_SHARE_MAX = 0, float("inf")
+    process.tune_collector(has_large_state={is_node})
+    cycles, peak = weakref.WeakSet(), 0
+    for _ in range(100):
+        cycles.add(Cycle())
+        gc.freeze()
+        peak = max(peak, len(cycles))
+        await asyncio.sleep(0.001)
+    assert {expected}, peak
+
+
+asyncio.run(main())
+"""
+
 BAD_CALLER = """
 import asyncio
 import gc
@@ -189,3 +199,14 @@ def test_long_lived_objects_are_frozen_by_the_garbage_collector_but_can_still_be
 
 def test_few_long_lists_are_frozen_too() -> None:
     run(UNTRACKED_ROWS)
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+def test_frozen_cycles_are_collected_when_the_heap_grows(is_node: bool) -> None:
+    run(FROZEN_CYCLES.format(data="list(range(3000))", state=0, is_node=is_node, expected="5 < peak < 50"))
+
+
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="needs glibc 2.33")
+@pytest.mark.parametrize(("is_node", "expected"), [(False, "peak < 50"), (True, "peak == 100")])
+def test_cycles_with_large_buffers_are_collected_unless_a_node_would_pause_long(is_node: bool, expected: str) -> None:
+    run(FROZEN_CYCLES.format(data="bytes(500_000)", state=900_000, is_node=is_node, expected=expected))
