@@ -561,10 +561,19 @@ class Connection(asyncio.Protocol):
                 timer.cancel()
         self._outbox.clear()
         self.receivers.clear()
+        # The callbacks and the error's traceback refer to this connection, and a server rarely frees old cycles.
         self.on_data = None
-        # The error's traceback refers to this connection. A server never frees a cycle that it has frozen.
+        self.on_partial_message = None
+        self._on_open = self._on_flow = None
+        on_closed = self._on_closed
+        self._on_message = _ignore
+        self._on_closed = _ignore
         error, self._error = self._error or error, None
-        self._on_closed(self, error)
+        on_closed(self, error)
+
+
+def _ignore(*_: object) -> None:
+    pass
 
 
 async def open_connection(

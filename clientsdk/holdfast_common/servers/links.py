@@ -209,6 +209,7 @@ class Dialer:
                 self._failure_count += 1
                 if isinstance(failure, TimeoutError):
                     self._timeout_s = min(2 * self._timeout_s, LINK_DIAL_S_MAX)
+            del failure  # Its traceback refers to this frame.
             # Add jitter, so that servers that disconnected together do not reconnect in lockstep.
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - not used for security
             pause_s = min(2 * pause_s, LINK_RETRY_S_MAX)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
+from starlette.requests import empty_receive
 from starlette.types import Scope
 
 from holdfast.errors import HoldfastError
@@ -15,8 +15,6 @@ from holdfast_common.servers.connections import origin_of
 
 from ..operations import Caller
 from ..turns import Lane, Owner
-from .asgi import receive
-from .connection import EXCHANGE
 from .endpoints import ENDPOINTS
 from .head import Request, api_key_of
 from .request import client_address
@@ -44,7 +42,7 @@ class RequestOwners:
 
     def owner_of(self, scope: Scope) -> Owner:
         """Return the request's tenant, or else the origin of its client, which a trusted proxy may have named."""
-        request = Request(scope, partial(receive, scope["state"][EXCHANGE]), {})
+        request = Request(scope, empty_receive, {})
         try:
             if request.has_header(b"authorization") or not request.has_header(b"cookie"):
                 tenant = self._tenant_of_key(api_key_of(request))
