@@ -6,13 +6,15 @@ To pass, the quiet tenants must complete enough operations, none of which may fa
 poll for jobs may find a lock held. The noisy tenant must be both served and rejected in each half of the run. The grant
 checker must find no violation, the cluster must settle with equal replicas and without a traceback, the history must
 show the run, and every process must level off.
+
+With ``--connections``, the soak instead ages a cluster with TLS: connections, tenants, keys, leaders, certificates and
+the collector come and go. To pass, no process may keep growing in memory, descriptors or threads.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import shutil
 import sys
 import time
 from datetime import UTC, datetime
@@ -33,9 +35,11 @@ from loadtests.locust.run import LOCUSTFILE, LoadFailed, run_locust
 from loadtests.locust.verdict import Bounds
 
 from . import plan
-from .cluster import TIMEOUT_S, SoakCluster
+from .aging import rounds
+from .aging import verdict as aging
+from .cluster import SoakCluster
 from .growth import MIB
-from .verdict import Course, all_growths, checks
+from .verdict import Check, Course, all_growths, checks
 
 USERS_FILE = Path(__file__).with_name("users.py")
 COURSE = "course.json"
@@ -63,16 +67,9 @@ def run(options: argparse.Namespace, out: Path) -> None:
             servers, words = [*cluster.watched(), watched_agent], _locust_options(options)
             run_locust(cluster, servers, words, options.seconds, out, variables=variables, meanwhile=meanwhile)
         finally:
-            shutil.copytree(cluster.directory / "logs", out / "logs", dirs_exist_ok=True)
-            shutil.copy(agent.log, out / "logs")
+            cluster.save_logs(out, agent.log)
         course.servers = [server.name for server in (*cluster.watched(), watched_agent)]
-        try:
-            course.troubles += [f"replicas diverged: {found}" for found in cluster.status(TIMEOUT_S).diverged()]
-        except HoldfastError as error:
-            course.troubles.append(f"the router gave no status: {error}")
-    for log in sorted((out / "logs").iterdir()):
-        if "Traceback" in log.read_text(errors="replace"):
-            course.troubles.append(f"{log.name} has a traceback")
+        course.troubles += cluster.troubles(out)
     (out / COURSE).write_bytes(msgspec.json.encode(course))
 
 
@@ -95,9 +92,25 @@ def judge(out: Path) -> bool:
         table.add_row(growth.process, f"{resource.field} {resource.unit}", *levels)
     show(table)
     print(f"{report.make(out, Bounds()).verdict} Report: {out / 'report.md'}")
-    found = checks(figures, course)
+    return _show_checks(
+        f"Checks of a soak with {plan.TENANTS:,} tenants in {plan.POOLS} pools", checks(figures, course)
+    )
+
+
+def check_aging(out: Path) -> bool:
+    """Print the verdict on the aging soak in ``out``, and return whether it has passed."""
+    results = msgspec.json.decode((out / aging.RESULTS).read_bytes(), type=aging.Results)
+    table = table_of("Growth in the second half of the run, with memory in MiB", ["process", "resource"])
+    numbers(table, ["last", "rise", "allowed rise"])
+    for process, resource, *values in aging.rises(results.rounds):
+        table.add_row(process, resource, *(f"{value:z,.1f}" for value in values))
+    show(table)
+    return _show_checks("Checks of an aging soak", aging.checks(results))
+
+
+def _show_checks(title: str, found: list[Check]) -> bool:
     passed = all(check.passed for check in found)
-    table = table_of(f"Checks of a soak with {plan.TENANTS:,} tenants in {plan.POOLS} pools", ["result", "check"])
+    table = table_of(title, ["result", "check"])
     for check in found:
         table.add_row("ok" if check.passed else "FAIL", check.text)
     show(table)
@@ -111,6 +124,7 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     add("--seconds", type=int, default=plan.SECONDS, help="duration of the load (default: %(default)s)")
     add("--operations", type=int, default=plan.OPERATIONS, help="fewest operations that pass (default: %(default)s)")
     add("--rate", type=float, default=10.0, help="speed of all users; 10 asks for about 3,400 operations per second")
+    add("--connections", type=int, help="age the cluster with this many connections, instead of running Locust")
     add("--segment-mib", type=int, default=plan.SEGMENT_MIB, help="size of a journal segment (default: %(default)s)")
     add("--out", type=Path, help="directory for the results (default: a new one in load-reports/)")
     add("--again", type=Path, metavar="DIRECTORY", help="run nothing, and judge the results of an earlier soak")
@@ -122,9 +136,15 @@ def main() -> int:
     out = options.again or options.out or Path("load-reports") / f"soak-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     try:
         if not options.again:
-            print(f"The soak takes {options.seconds} s, and writes to {out}.", flush=True)
-            run(options, out.absolute())
-        return 0 if judge(out) else 1
+            (out / aging.RESULTS).unlink(missing_ok=True)
+            if options.connections:
+                print(f"The soak opens {options.connections:,} connections, and writes to {out}.", flush=True)
+                rounds.run(options.connections, options.segment_mib * MIB, out.absolute())
+            else:
+                print(f"The soak takes {options.seconds} s, and writes to {out}.", flush=True)
+                run(options, out.absolute())
+        passed = check_aging(out) if (out / aging.RESULTS).exists() else judge(out)
+        return 0 if passed else 1
     except (LoadFailed, ClusterError, PeerFailed, OSError) as why:
         print(why, file=sys.stderr)
         return 2

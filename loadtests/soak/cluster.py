@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from holdfast.cluster import ClusterError, LocalCluster
+from holdfast.errors import HoldfastError
 from holdfast_shard.machine import META_GROUP
 from loadtests.locust.monitor import Monitor, Watched
 
@@ -30,8 +31,8 @@ SAMPLED_TENANTS = 20
 class SoakCluster(LocalCluster):
     """A local cluster whose journals have segments of ``segment_bytes``."""
 
-    def __init__(self, segment_bytes: int) -> None:
-        super().__init__(history_size="1GiB")
+    def __init__(self, segment_bytes: int, *, tls: bool = False, trace_ratio: float | None = None) -> None:
+        super().__init__(history_size="1GiB", tls=tls, trace_ratio=trace_ratio)
         self._segment_bytes = segment_bytes
 
     def node_prefix(self, number: int) -> list[str]:
@@ -73,6 +74,19 @@ class SoakCluster(LocalCluster):
         operations = sum(stats.total.operations for stats in found if stats.total)
         gap_ms = max(sum(gap.to_ms - gap.from_ms for gap in stats.gaps) for stats in found)
         return History(len(sample), operations, gap_ms / 1000, "members" in kinds)
+
+    def save_logs(self, out: Path, agent_log: Path) -> None:
+        shutil.copytree(self.directory / "logs", out / "logs", dirs_exist_ok=True)
+        shutil.copy(agent_log, out / "logs")
+
+    def troubles(self, out: Path) -> list[str]:
+        """Describe the replicas that differ, and the tracebacks in the logs that were saved to ``out``."""
+        try:
+            found = [f"replicas diverged: {each}" for each in self.status(TIMEOUT_S).diverged()]
+        except HoldfastError as error:
+            found = [f"the router gave no status: {error}"]
+        logs = sorted((out / "logs").iterdir())
+        return found + [f"{log.name} has a traceback" for log in logs if b"Traceback" in log.read_bytes()]
 
     def _watched_recorder(self, number: int) -> Watched:
         node, deadline = self.nodes[number], time.monotonic() + TIMEOUT_S

@@ -1,0 +1,116 @@
+"""Age a cluster in equal rounds, and measure its processes at rest after each."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import time
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Final
+from unittest import mock
+
+import msgspec
+import psutil
+import uvloop
+
+import holdfast
+from holdfast.admin import Admin
+from holdfast.errors import HoldfastError
+from holdfast_common.protocol.security.tls import client_context
+from loadtests.harness.local_agent import local_agent
+from loadtests.soak.growth import MIB
+
+from .cluster import AgingCluster
+from .collector import STATES, Collector
+from .tenants import Tenants
+from .turnover import Turnover
+from .verdict import RESULTS, Results, Round, Usage
+from .wire import Endpoint
+
+ROUND_CONNECTIONS: Final = 5000
+ROUNDS_MIN: Final = 4
+REST_S: Final = 2.0
+"""The time that the servers get to close their ends of the connections."""
+
+
+def run(connections: int, segment_bytes: int, out: Path) -> None:
+    """Run the soak, and write its results and the servers' logs to ``out``."""
+    out.mkdir(parents=True, exist_ok=True)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    results, collector = Results(connections), Collector()
+    with (
+        mock.patch.dict(os.environ, collector.environment),
+        AgingCluster(segment_bytes) as cluster,
+        local_agent(cluster) as (agent, agent_url),
+    ):
+        pids = {server.name: server.pid for server in cluster.watched()} | {"agent": agent.pid}
+        try:
+            uvloop.run(_Aging(cluster, collector, pids, results).run(agent_url))
+        except (HoldfastError, OSError, psutil.Error) as error:
+            results.troubles.append(f"the load ended with {error!r}")
+        finally:
+            cluster.save_logs(out, agent.log)
+            results.troubles += cluster.troubles(out)
+            (out / RESULTS).write_bytes(msgspec.json.encode(results))
+
+
+class _Aging:
+    def __init__(self, cluster: AgingCluster, collector: Collector, pids: dict[str, int], results: Results) -> None:
+        self._cluster, self._collector, self._results = cluster, collector, results
+        self._processes = {name: psutil.Process(pid) for name, pid in pids.items()}
+
+    async def run(self, agent_url: str) -> None:
+        """Run all rounds, while two SDK clients hold a lock each. Raises ``LockLost`` if one of them loses it."""
+        cluster = self._cluster
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._collector.become, "absent")
+            for name, connecting in (
+                ("direct", holdfast.connect(cluster.url, cluster.api_key, tls=client_context(str(cluster.authority)))),
+                ("agent", holdfast.connect(agent_url, cluster.api_key, held_by="agent")),
+            ):
+                client = await stack.enter_async_context(connecting)
+                await stack.enter_async_context(client.lock(name))
+            await self._run_rounds(await stack.enter_async_context(cluster.admin()), agent_url)
+
+    async def _run_rounds(self, admin: Admin, agent_url: str) -> None:
+        results, tenants = self._results, Tenants(admin)
+        await tenants.create_all()
+        endpoints = self._cluster.endpoints() | {"agent": Endpoint(agent_url.partition("://")[2])}
+        turnover = Turnover(endpoints, tenants, admin)
+        results.failed, results.last_errors = turnover.failed, turnover.last_errors
+        rounds = max(results.connections // ROUND_CONNECTIONS, ROUNDS_MIN)
+        for number in range(rounds):
+            for step, state in enumerate(STATES):
+                await self._collector.become(state)
+                total = results.connections * (number * len(STATES) + step + 1) // (rounds * len(STATES))
+                await asyncio.gather(turnover.advance(total), self._change(number, step, tenants))
+            await turnover.end_all()
+            await asyncio.sleep(REST_S)
+            self._measure(dict(turnover.served))
+
+    async def _change(self, number: int, step: int, tenants: Tenants) -> None:
+        """Make the changes of one step of round ``number``. In the first step, the connections are still opening."""
+        cluster = self._cluster
+        if step > 0:
+            await tenants.replace_tenant()
+            await tenants.replace_key()
+        if step == 1:
+            await asyncio.to_thread(cluster.renew_certificates)
+        elif step == 2:
+            await asyncio.to_thread(cluster.scrape)
+        elif step == 3:
+            group = number % (cluster.shape.groups + 1)
+            self._results.leader_changes += await asyncio.to_thread(cluster.pause_leader, group)
+
+    def _measure(self, served: dict[str, int]) -> None:
+        used = {
+            name: Usage(process.memory_info().rss / MIB, process.num_fds(), process.num_threads())
+            for name, process in self._processes.items()
+        }
+        self._results.exports = self._collector.exports
+        self._results.rounds.append(Round(time.time(), served, used))
+        sizes = ", ".join(f"{name} {each.memory:.1f}/{each.descriptors}/{each.threads}" for name, each in used.items())
+        print(f"MiB/descriptors/threads after {sum(served.values()):,} connections: {sizes}", flush=True)
