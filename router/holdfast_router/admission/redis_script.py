@@ -132,7 +132,8 @@ class RedisScript:
         self._members.sort(key=lambda member: member == self._slot_owner)
         self._slot_owner, self._refresh_at = self._members[0], 0.0
         await asyncio.gather(*(client.connection_pool.disconnect() for client in self._clients.values()))
-        self._clients.clear()
+        # A new client would load the system's CAs again, which blocks the event loop.
+        self._clients = {member: client for member, client in self._clients.items() if member in self._members}
 
 
 async def _execute(client: Redis, command: tuple[Any, ...], *, is_ask_redirect: bool) -> Any:

@@ -3,7 +3,7 @@ own."""
 
 from __future__ import annotations
 
-from . import tls13_only  # noqa: F401 - must be imported before grpc
+from . import _errors_only, tls13_only  # noqa: F401 - must be imported before grpc
 from .server import GrpcServer
 
 __all__ = ["GrpcServer"]

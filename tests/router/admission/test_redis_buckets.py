@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 import trustme
-from redis import Redis
+from redis import Redis, RedisError
 from redis.asyncio import ConnectionPool
 
 from holdfast_common.protocol.tenants import Quotas
@@ -24,6 +24,7 @@ from holdfast_router.admission.decision import LATER, Denied
 from holdfast_router.admission.limiter import BOOKED_S_MAX, LocalLimiter
 from holdfast_router.admission.rate_tokens import Row
 from holdfast_router.admission.redis_buckets import RESPONSE_S_MAX, RedisBuckets
+from holdfast_router.admission.redis_script import RedisScript
 from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
@@ -452,3 +453,16 @@ async def test_raised_rate_cancels_the_retries_that_were_booked_in_redis(server:
         (after,) = await router._call([Row(1, 10_000.0, 200, 200, -1, spent=0, exempt=0, refused=0, want=0)])
     assert before.booked_s > 200
     assert after.booked_s < 0.1
+
+
+async def test_cas_are_loaded_once_while_a_tls_server_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    loads = []
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: loads.append(None))
+    with socket.socket() as down:
+        down.bind(("127.0.0.1", 0))
+        script = RedisScript(f"rediss://127.0.0.1:{down.getsockname()[1]}", "return 1", time.monotonic)
+        for _ in range(3):
+            with pytest.raises(RedisError):
+                await script.run([], [])
+            await script.disconnect()
+    assert len(loads) == 1

@@ -5,6 +5,8 @@ Only the context that began a TLS session can resume it, so a client sees each r
 
 import socket
 import ssl
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -16,11 +18,10 @@ from holdfast_router.grpc import credentials
 
 
 @pytest.fixture
-def tls(tmp_path):
+def tls(tmp_path, request):
     make_certificates(tmp_path, "test", [])
-    return Certificates(
-        TlsFiles(tmp_path / "router.pem", tmp_path / "router-key.pem", tmp_path / "tenant-authority.pem")
-    )
+    ca = tmp_path / "tenant-authority.pem" if getattr(request, "param", True) else None
+    return Certificates(TlsFiles(tmp_path / "router.pem", tmp_path / "router-key.pem", ca))
 
 
 @pytest.fixture
@@ -71,3 +72,50 @@ def test_session_ends_when_the_context_is_old(is_resumed, monkeypatch):
     monkeypatch.setattr(credentials, "boottime_ms", lambda: later_ms)
     assert not is_resumed()
     assert is_resumed()
+
+
+@pytest.mark.parametrize("tls", [False], indirect=True)
+def test_old_context_stays_without_client_certificates(is_resumed, monkeypatch):
+    monkeypatch.setattr(credentials, "CONTEXT_AGE_MS", 0)
+    assert is_resumed()
+
+
+FAILING_HANDSHAKES = """
+import socket, sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from holdfast_common.protocol.security.tls import Certificates, TlsFiles
+from holdfast_router.grpc import credentials
+import grpc
+
+credentials.CONTEXT_AGE_MS = 0
+server = grpc.server(ThreadPoolExecutor(1))
+tls = Certificates(TlsFiles(*map(Path, sys.argv[2:])))
+port = server.add_secure_port("127.0.0.1:0", credentials.server_credentials(tls))
+server.start()
+
+def connect(_):
+    with socket.create_connection(("127.0.0.1", port), 30) as plain, suppress(ConnectionError):
+        plain.sendall(b"GET / HTTP/1.1")
+        plain.recv(1)
+
+list(ThreadPoolExecutor(16).map(connect, range(int(sys.argv[1]))))
+server.stop(None).wait(30)
+"""
+
+
+def fail_handshakes(tls, count):
+    """Run a server that replaces its context for each connection, and return its log."""
+    files = tls.files.certificate, tls.files.key, tls.files.ca
+    command = [sys.executable, "-c", FAILING_HANDSHAKES, str(count), *files]
+    return subprocess.run(command, capture_output=True, text=True, timeout=100, check=True).stderr
+
+
+def test_failed_handshake_is_not_logged_by_grpcio(tls):
+    assert fail_handshakes(tls, 1) == ""
+
+
+@pytest.mark.long
+def test_replacements_during_other_handshakes_do_not_crash_grpcio(tls):
+    fail_handshakes(tls, 112)
