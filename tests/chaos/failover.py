@@ -47,7 +47,7 @@ class Report:
     ended: float = 0.0
 
     def gaps(self) -> list[float]:
-        return self.history.gaps(self.began, self.ended, self.instants)
+        return self.history.gaps(self.began, self.ended, [(at, at) for at in self.instants])
 
     def errors(self) -> Counter[str]:
         return self.history.errors()

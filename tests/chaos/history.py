@@ -135,14 +135,13 @@ class History:
         offered = {call.name for call in self.calls.values() if call.op == Op.OFFER and call.outcome == Outcome.OK}
         return offered - {call.name for call in self.calls.values() if call.finishes}
 
-    def gaps(self, since: float, until: float, instants: Iterable[float]) -> list[float]:
-        """Return, for each instant, the longest interval without a grant that spans it or starts within 0.5 s after
-        it."""
+    def gaps(self, since: float, until: float, spans: Iterable[tuple[float, float]]) -> list[float]:
+        """Return, for each span, the longest interval without a grant that overlaps it or the 0.5 s after it."""
         grants = {call.ended for call in self.calls.values() if call.granted and since <= call.ended <= until}
         times = sorted({since, until} | grants)
         return [
-            max((b - a for a, b in pairwise(times) if a <= instant + 0.5 and b >= instant), default=0.0)
-            for instant in instants
+            max((b - a for a, b in pairwise(times) if a <= ended + 0.5 and b >= began), default=0.0)
+            for began, ended in spans
         ]
 
 

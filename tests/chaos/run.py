@@ -117,9 +117,11 @@ class Report:
     """The results of the floods, by interface."""
     processes: int = 1
 
-    def gaps_s(self, lane: str) -> list[float]:
-        """Return the longest time without a grant for each fault in the lane."""
-        return self.history.gaps(self.began, self.ended, [span.began for span in self.spans if span.lane == lane])
+    def gaps_s(self, lane: str) -> list[tuple[float, str]]:
+        """Return the longest time without a grant during each fault in the lane, with the fault's name."""
+        spans = [span for span in self.spans if span.lane == lane]
+        gaps = self.history.gaps(self.began, self.ended, [(span.began, span.ended or self.ended) for span in spans])
+        return [(gap_s, span.fault) for gap_s, span in zip(gaps, spans, strict=True)]
 
 
 def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:

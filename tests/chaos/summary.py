@@ -51,6 +51,7 @@ def _faults(report: Report) -> list[str]:
     for lane in Lane:
         gaps = report.gaps_s(lane.value)
         if gaps:
-            silence = f"median {statistics.median(gaps):.2f} s, longest {max(gaps):.2f} s"
+            median_s, (longest_s, fault) = statistics.median(gap_s for gap_s, _ in gaps), max(gaps)
+            silence = f"median {median_s:.2f} s, longest {longest_s:.2f} s ({fault})"
             lines.append(f"time without a grant at faults of {lane.value}: {silence}")
     return lines

@@ -341,7 +341,7 @@ def test_holder_must_be_a_redis_key_exactly_if_a_redis_client_acquired_it() -> N
 def test_gap_is_the_longest_interval_without_grants_around_a_fault() -> None:
     times = [0.9, 1.0, 1.7, 1.8, 2.0]
     history = History({f"{at}": grant(f"{at}", token, at, at) for token, at in enumerate(times, start=1)})
-    assert history.gaps(0.0, 5.0, [1.1]) == [pytest.approx(0.7)]
+    assert history.gaps(0.0, 5.0, [(1.1, 1.1), (1.1, 4.0)]) == pytest.approx([0.7, 3.0])
 
 
 @pytest.mark.parametrize(("deadline", "is_violation"), [(0.0, False), (9.0, True)])
