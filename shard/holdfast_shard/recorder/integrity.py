@@ -3,27 +3,36 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 import zlib
 from collections.abc import Generator, Iterable
 from contextlib import closing
+from functools import lru_cache
+from math import inf
 from typing import Any, Final
 
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.history import Owner, RecordKind
+from holdfast_common.protocol.history import FindRecords, FoundRecord, Owner, RecordKind
 
-from .schema import INSERTS, RECORD_BYTES
+from .schema import INSERTS
 
 Row = tuple[Any, ...]
 
 BILLED_KINDS: Final = frozenset({RecordKind.USAGE, RecordKind.HOURLY_USAGE})
 
-_OWNER_IS_WHOLE: Final = f"""
-SELECT sum({RECORD_BYTES.format("stored")})
-    IS (SELECT bytes FROM tenant_sizes WHERE (kind, tenant, created) = (:kind, :tenant, :created))
-FROM records AS entry INDEXED BY records_by_tenant CROSS JOIN records AS stored NOT INDEXED
-WHERE (entry.kind, entry.tenant, entry.created) = (:kind, :tenant, :created)
-    AND (stored.rowid, stored.at, stored.writer, stored.change) = (entry.rowid, entry.at, entry.writer, entry.change)
+RECOUNT_S: Final = 60
+"""The interval at which queries count a kind's index entries again."""
+
+_ENTRY: Final = "entry.kind, entry.tenant, entry.created, entry.at, entry.writer, entry.change"
+_ENTRIES: Final = {
+    ascends: f"""
+SELECT entry.change, ({_ENTRY}) IS ({_ENTRY.replace("entry", "stored")})
+FROM records AS entry INDEXED BY records_by_tenant LEFT JOIN records AS stored NOT INDEXED ON stored.rowid = entry.rowid
+WHERE ({_ENTRY}) {comparison} (?, ?, ?, ?, ?, ?) ORDER BY {_ENTRY.replace(",", f" {order},")} {order} LIMIT ?
 """
+    for ascends, comparison, order in ((True, ">", "ASC"), (False, "<", "DESC"))
+}
+"""The statements that walk the tenants' index from a position, and compare each entry with its row."""
 
 
 class Damaged(Exception):
@@ -67,10 +76,30 @@ def check_key(db: sqlite3.Connection, key: str) -> None:
     check_complete(db, condition, (key,), read(db, f"SELECT * FROM records WHERE {condition}", (key,)))
 
 
-def check_owner(db: sqlite3.Connection, kind: int, owner: Owner) -> None:
-    """Check that the index leads to as many bytes of a tenant's records as were stored."""
-    if not db.execute(_OWNER_IS_WHOLE, {"kind": kind, "tenant": owner[0], "created": owner[1]}).fetchone()[0]:
+def check_page(db: sqlite3.Connection, kind: int, owner: Owner, query: FindRecords, page: list[FoundRecord]) -> None:
+    """Check that the index has hidden none of a tenant's records from a page.
+
+    A changed entry keeps its place, and a search that it misleads ends beside it. So only the entries of the page and
+    their two neighbours must match their rows. A count reveals entries that are gone.
+    """
+    ascends = query.oldest_first
+    start: tuple[float, ...] = (query.since_ms if ascends else query.until_ms, -inf, 0)
+    if query.after is not None:
+        start = max(start, query.after) if ascends else min(start, query.after)
+    changes = [each.position[2] for each in page if each.record.kind == kind]
+    entries = db.execute(_ENTRIES[ascends], (kind, *owner, *start, len(changes) + 1)).fetchall()
+    entries += db.execute(_ENTRIES[not ascends], (kind, *owner, *start, 1))
+    is_same = query.key or query.prefix or changes == [change for change, _ in entries[: len(changes)]]
+    if not (is_same and all(matches for _, matches in entries)):
         raise Damaged("a tenant's records differ from their index")
+    _check_count(db, kind, time.monotonic() // RECOUNT_S)
+
+
+@lru_cache(maxsize=len(BILLED_KINDS))
+def _check_count(db: sqlite3.Connection, kind: int, _period: float) -> None:
+    count = "(SELECT count(*) FROM records INDEXED BY records_by_{} WHERE kind = :kind)"
+    if not db.execute(f"SELECT {count.format('tenant')} = {count.format('time')}", {"kind": kind}).fetchone()[0]:
+        raise Damaged("an index lacks a record")
 
 
 def check_owners(db: sqlite3.Connection, kind: int, after: Owner, owners: list[Owner], limit: int) -> None:

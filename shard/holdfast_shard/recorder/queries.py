@@ -124,11 +124,16 @@ def find_owners(db: sqlite3.Connection, query: FindOwners) -> list[Owner]:
 
 
 def find_records(db: sqlite3.Connection, query: FindRecords) -> RecordPage:
+    page = _read_page(db, query)
     for kind in integrity.BILLED_KINDS.intersection(query.kinds):
         if query.owner is not None:
-            integrity.check_owner(db, kind, query.owner)
+            integrity.check_page(db, kind, query.owner, query, page.records)
         if query.key:
             integrity.check_key(db, query.key)
+    return page
+
+
+def _read_page(db: sqlite3.Connection, query: FindRecords) -> RecordPage:
     statement, values = _select_records(query)
     found: list[FoundRecord] = []
     size = 0

@@ -8,13 +8,14 @@ from contextlib import closing, suppress
 import pytest
 
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.history import ExportRecords, FindOwners, Owner, Point, Record, RecordKind
-from holdfast_shard.recorder import salvage
+from holdfast_common.protocol.history import ExportRecords, FindOwners, FindRecords, Owner, Point, Record, RecordKind
+from holdfast_shard.recorder import queries, salvage
 from holdfast_shard.recorder.channel import CORRUPT_FILE, FILE
 from holdfast_shard.recorder.file import REFILL_MS
+from holdfast_shard.recorder.integrity import Damaged
 from holdfast_shard.recorder.schema import PAGE_BYTES
 
-from .store import START_MS, Refused, Store, admitted
+from .store import OWNER, START_MS, Refused, Store, admitted
 from .test_file import execute
 
 USAGE = RecordKind.USAGE
@@ -148,3 +149,46 @@ def test_only_copy_keeps_the_records_on_both_sides_of_an_unreadable_page(store: 
     with pytest.raises(Refused, match="damaged"):
         store.names(USAGE)
     assert len(store.names(USAGE)) == 18  # A page has two.
+
+
+def add_days(store: Store, days: range) -> None:
+    store.add(Record(USAGE, OWNER[0], START_MS - day * 86_400_000, b"") for day in days)
+    store.restart()
+
+
+def week(*, oldest_first: bool) -> FindRecords:
+    since_ms, until_ms = START_MS - 12 * 86_400_000, START_MS - 5 * 86_400_000
+    return FindRecords(0, [USAGE], OWNER, since_ms, until_ms, 10, oldest_first=oldest_first)
+
+
+@pytest.mark.parametrize("oldest_first", [False, True])
+def test_damaged_index_hides_no_reading_of_a_range(store: Store, oldest_first: bool) -> None:
+    add_days(store, range(20))
+    path, query = store.directory / FILE, week(oldest_first=oldest_first)
+    with closing(sqlite3.connect(path)) as db:
+        (page,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'records_by_tenant'").fetchone()
+        expected = queries.find_records(db, query)
+    assert len(expected.records) == 7
+    intact, start = path.read_bytes(), (page - 1) * PAGE_BYTES
+    times = [intact.index((START_MS - day * 86_400_000).to_bytes(6), start) for day in range(20)]
+    cell_count = start + 4
+    for offset, value in [(cell_count, 10), *((at, value) for at in times for value in (0, 9))]:
+        path.write_bytes(intact[:offset] + bytes([value]) + intact[offset + 1 :])
+        with closing(sqlite3.connect(path)) as db, suppress(Damaged):
+            assert queries.find_records(db, query) == expected
+
+
+@pytest.mark.parametrize("oldest_first", [False, True])
+def test_work_of_a_query_does_not_grow_with_the_tenants_history(store: Store, oldest_first: bool) -> None:
+    def count_steps(db: sqlite3.Connection) -> int:
+        steps: list[None] = []
+        db.set_progress_handler(lambda: steps.append(None), 1)
+        queries.find_records(db, week(oldest_first=oldest_first))
+        return len(steps)
+
+    counts = []
+    for days in (range(20), range(20, 365)):
+        add_days(store, days)
+        with closing(sqlite3.connect(store.directory / FILE)) as db:
+            counts.append(min(count_steps(db) for _ in range(3)))
+    assert counts[0] == counts[1]
