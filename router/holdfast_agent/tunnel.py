@@ -13,13 +13,13 @@ from holdfast._transport.diagnosis import explain_handshake_failure
 from holdfast._transport.dialing import DIAL_S_MAX, REBALANCE_TURNS
 from holdfast._transport.dns import addresses_of, resolver
 from holdfast._transport.url import Address
-from holdfast.errors import Unavailable
+from holdfast.errors import HoldfastError, Unavailable
 from holdfast_common.protocol._racing import race
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.limits import CLOSING_S
 from holdfast_common.protocol.messages import Msg, refusal_of
 from holdfast_common.protocol.security.tls import TrustStore
-from holdfast_common.protocol.stream import enable_keepalive, open_connection, pack
+from holdfast_common.protocol.stream import Splitter, enable_keepalive, open_connection, pack
 from holdfast_common.protocol.text.addresses import join_address
 
 T = TypeVar("T")
@@ -68,6 +68,7 @@ class TunnelEnd(asyncio.Protocol):
             self._abort_timer.cancel()
         self._on_closed()
         self.other.close()
+        del self.other, self._on_closed  # Both refer back to this end.
 
     def close(self) -> None:
         """Close the connection after sending the buffered data, or abort it after ``CLOSING_S``."""
@@ -86,6 +87,8 @@ class _Attempt(asyncio.Protocol):
         self._early_data = b""
         self.lost = asyncio.Event()
         self._silence_refusal = b""
+        self.doubt = ""
+        """The reason why the router may belong to another cluster. It replaces a refusal of the handshake."""
 
     def close(self) -> None:
         self._transport.close()
@@ -110,7 +113,9 @@ class _Attempt(asyncio.Protocol):
         if self._end is None:
             self._early_data += data
         else:
-            self._silence_refusal = b""
+            if self.doubt and _is_refusal(data):
+                data = _unavailable(self.doubt)
+            self._silence_refusal, self.doubt = b"", ""
             self._end.data_received(data)
 
     def pause_writing(self) -> None:
@@ -169,16 +174,20 @@ class Routers:
         hosts, is_ordered = self._address.hosts, self._address.is_ordered
         if is_ordered and turn in REBALANCE_TURNS:
             raise Unavailable("the order of the agent's routers is fixed")
+        has_tried_all = len(hosts) <= turn < REBALANCE_TURNS.start
         if not turn and not is_ordered:
             turn = next(self._tunnel_counter)
         host_indexes = _rotated(list(range(len(hosts))), turn)
+        if not has_tried_all:
+            host_indexes.sort(key=lambda index: resolver.is_missing(hosts[index][0]))
         host_index, attempt = await race(
             host_indexes, partial(self._connect, turn // len(hosts)), lambda late: late[1].close()
         )
         if host_index and is_ordered:
             end.other.write(pack(Msg.FALLBACK, host_index, 0, b""))
-        refusal = refusal_of(Unavailable(self._explain_silence()))
-        attempt.attach(end, pack(Msg.REFUSED, 0, 0, encode(refusal)))
+        if resolver.is_missing(host := hosts[host_index][0]):
+            attempt.doubt = f"the name {host} no longer exists, and its last address refuses the client"
+        attempt.attach(end, _unavailable(self._explain_silence()))
 
     async def _connect(self, rotation: int, host_index: int) -> tuple[int, _Attempt]:
         host, port = self._address.hosts[host_index]
@@ -192,6 +201,16 @@ class Routers:
         except OSError as error:
             reason = str(error) or "timed out"
             raise Unavailable(f"the agent cannot reach a router: {join_address(host, port)}: {reason}") from None
+
+
+def _unavailable(text: str) -> bytes:
+    return pack(Msg.REFUSED, 0, 0, encode(refusal_of(Unavailable(text))))
+
+
+def _is_refusal(data: bytes) -> bool:
+    with suppress(HoldfastError):
+        return any(kind == Msg.REFUSED for kind, *_ in Splitter().feed(data))
+    return False
 
 
 def _rotated(items: list[T], rotation: int) -> list[T]:

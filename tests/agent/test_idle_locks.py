@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from holdfast._transport.handover import COST_MAX, is_move_cheap
 from holdfast.core.call import Call
 from holdfast.errors import LockLost
 from holdfast_agent.key_client import Settings
@@ -209,3 +210,10 @@ def test_waiting_release_is_sent_at_once_when_another_client_tries_the_lock(mach
     lock.acquire()
     machine.settle()
     assert lock.believed
+
+
+def test_idle_locks_do_not_prevent_a_move_unless_each_needs_a_query(machine):
+    keep_idle(machine, COST_MAX + 1)
+    assert is_move_cheap(machine.peer.core)
+    machine.peer.core.group(1).level = COORDINATING_LEVEL
+    assert not is_move_cheap(machine.peer.core)

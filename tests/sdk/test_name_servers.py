@@ -1,14 +1,19 @@
 """Clients and the agent's tunnels while the name servers fail or are slow."""
 
 import asyncio
-from contextlib import asynccontextmanager
+import socket
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
 import holdfast
 import holdfast.admin
 import holdfast.sync
+from holdfast._transport.dns import resolver
 from holdfast.cluster.status import fetch_status
+from holdfast_common.protocol.frames import encode
+from holdfast_common.protocol.messages import Msg, refusal_of
+from holdfast_common.protocol.stream import pack
 from tests.sdk.service import KEY
 from tests.sdk.test_choosing_routers import agent_for
 from tests.sdk.test_connections import Relay
@@ -130,3 +135,75 @@ async def test_error_names_the_lookup_that_timed_out(dns, connect):
         async with connect(f"holdfast://{name}", timeout=0.1):
             pass
     assert "Redis" not in str(raised.value)
+
+
+@pytest.fixture
+async def retired(dns, monkeypatch):
+    """Return a function that resolves a name of 127.0.0.2, and then makes its lookups fail."""
+    codes, look_up = {}, socket.getaddrinfo
+
+    def resolve(host, *arguments, **options):
+        if host in codes:
+            raise socket.gaierror(codes[host], "Name or service not known")
+        return look_up(host, *arguments, **options)
+
+    async def retire(port, code=socket.EAI_NONAME):
+        await resolver.resolve(name := dns.add("127.0.0.2"), port)
+        codes[name] = code
+        await resolver.resolve(name, port, patience_s=15)
+        return f"{name}:{port}"
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    return retire
+
+
+@pytest.fixture
+async def foreign():
+    """Yield the port of another cluster's router, and the handshakes that it has refused."""
+    hellos = []
+
+    async def refuse(reader, writer):
+        if hello := await reader.read(1 << 16):
+            hellos.append(hello)
+        writer.write(pack(Msg.REFUSED, 0, 0, encode(refusal_of(holdfast.Unauthenticated("invalid API key")))))
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.2", 0) as server:
+        yield server.sockets[0].getsockname()[1], hellos
+
+
+@pytest.fixture(params=["asyncio", "threads", "tunnel", "admin"])
+def connect_once(request, tmp_path):
+    async def connect(hosts):
+        url = f"holdfast://{hosts}?order=fixed"
+        async with AsyncExitStack() as stack:
+            if request.param == "tunnel":
+                url = await stack.enter_async_context(agent_for(url, tmp_path / "a"))
+            hold = {"threads": with_threads, "admin": with_admin}.get(request.param, with_asyncio)
+            await stack.enter_async_context(hold(url, timeout=30))
+
+    return connect
+
+
+async def test_missing_name_is_tried_last(retired, foreign, routers, connect_once, monkeypatch):
+    monkeypatch.setattr("holdfast._transport.dialing.STAGGER_S", 30.0)
+    monkeypatch.setattr("holdfast_common.protocol._racing.STAGGER_S", 30.0)
+    port, hellos = foreign
+    await connect_once(f"{await retired(port)},127.0.0.3:{routers[1].port}")
+    assert not hellos
+
+
+async def test_refusal_at_a_missing_name_does_not_keep_a_client_from_another(retired, foreign, routers, connect_once):
+    port, hellos = foreign
+    await connect_once(f"{await retired(port)},{await retired(routers[0].port)}")
+    assert hellos
+
+
+@holders
+async def test_key_is_rejected_without_name_servers_only_if_all_addresses_refuse(retired, foreign, routers, hold):
+    host = await retired(foreign[0], socket.EAI_AGAIN)
+    async with hold(f"holdfast://{host},127.0.0.3:{routers[1].port}?order=fixed"):
+        pass
+    with pytest.raises(holdfast.Unauthenticated):
+        async with hold(f"holdfast://{host}"):
+            pass

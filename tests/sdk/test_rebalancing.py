@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from random import Random
 
 import pytest
 
 import holdfast
 import holdfast.sync
-from holdfast._transport import dialing
+from holdfast._transport import dialing, handover
+from holdfast._transport.url import parse_url
 from holdfast_common.protocol.messages import Msg
 from tests.sdk.service import KEY
 from tests.sdk.test_choosing_routers import agent_for, routers
@@ -26,6 +28,7 @@ async def test_client_moves_when_notified_unless_its_order_is_fixed(
 ):
     monkeypatch.setattr(dialing, "REBALANCE_S", 0.02)
     monkeypatch.setattr("holdfast.core._stalls.RESULT_TIMEOUT_MS", 60_000.0)
+    monkeypatch.setattr(handover, "NEAR_MS", 60_000.0)
     url = f"holdfast://127.0.0.1:{routers.ports[0]}{query}"
     async with contextlib.AsyncExitStack() as stack:
         if kind in ("tunnel", "agent"):
@@ -46,3 +49,55 @@ async def test_client_moves_when_notified_unless_its_order_is_fixed(
             await until(lambda: first.closed and first not in routers.heard.values(), 30)
         assert lock.held
         assert not [record for record in caplog.records if record.levelno > logging.INFO and record.name == "holdfast"]
+
+
+@pytest.mark.parametrize("is_slower", [False, True])
+async def test_threaded_client_without_locks_times_both_routers(routers, is_slower, monkeypatch):
+    def delay(connection, *message):
+        seen.add(connection)
+        if first and (connection in first) != is_slower:
+            asyncio.get_running_loop().call_later(0.3, handle, connection, *message)
+        else:
+            asyncio.get_running_loop().call_later(0.02, handle, connection, *message)
+
+    seen, first, handle = set(), [], routers._message
+    monkeypatch.setattr(routers, "_message", delay)
+    monkeypatch.setattr(dialing, "REBALANCE_S", 0.02)
+    monkeypatch.setattr("holdfast.core._stalls.RESULT_TIMEOUT_MS", 60_000.0)
+    client = await asyncio.to_thread(holdfast.sync.connect, f"holdfast://127.0.0.1:{routers.ports[0]}", KEY, timeout=30)
+    try:
+        first += seen
+        first[0].send(Msg.REBALANCE, 0, 0, b"")
+        while len(seen) == len(first):  # Without a lock, the client runs its timers only during calls.
+            await asyncio.to_thread(client.get, "a")
+        await until(lambda: any(each.closed for each in (seen if is_slower else first)), 30)
+        assert first[0].closed != is_slower
+    finally:
+        await asyncio.to_thread(client.close)
+
+
+@pytest.mark.parametrize("fault", ["stall", "reset"])
+def test_each_return_to_a_failing_router_takes_longer_despite_notifications(fault):
+    plan, now_s = dialing.DialPlan(parse_url("holdfast://balancer"), Random(0)), 0.0
+    plan.on_connected(plan.start_attempt(now_s), now_s)
+    for healthy_s, interval_s in [(1, 24), (1, 96), (1, 384), (1, 600), (dialing.FAILURES_KEPT_S + 1, 24)]:
+        now_s += healthy_s
+        if fault == "reset":
+            plan.on_disconnected(now_s)
+        plan.on_connected(plan.start_attempt(now_s), now_s)
+        plan.end_search()
+        plan.rebalance_soon(now_s)
+        assert plan.rebalance_due_s() - now_s == pytest.approx(interval_s, rel=0.5)
+        now_s = plan.rebalance_due_s()
+        plan.on_connected(plan.start_rebalance(now_s), now_s)
+
+
+def test_rolling_restart_of_different_addresses_causes_no_backoff():
+    plan = dialing.DialPlan(parse_url("holdfast://routers"), Random(0))
+    for address in ("10.0.0.1", "10.0.0.2", "10.0.0.3"):
+        plan.on_connected(plan.start_attempt(0.0), 0.0)
+        plan.end_search()
+        assert plan.rebalance_due_s() <= 36 or address == "10.0.0.1"
+        plan.address_for(move := plan.start_rebalance(0.0), [address])
+        plan.on_connected(move, 0.0)
+        plan.on_disconnected(0.0)

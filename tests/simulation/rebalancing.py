@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from unittest import mock
 
-from holdfast._transport import dialing
+from holdfast._transport import dialing, handover
 from holdfast._transport.dialing import Attempt, DialPlan
 from tests.simulation.plan import Plan
 from tests.simulation.world import World
@@ -38,4 +38,6 @@ def rebalancing(world: World, interval_s: float) -> Iterator[None]:
         if interval_s:
             patches.enter_context(mock.patch.object(DialPlan, "start_rebalance", start_anywhere))
             patches.enter_context(mock.patch.multiple(dialing, REBALANCE_S=interval_s, REBALANCE_S_MAX=interval_s))
+            # The clients still time both routers, but also move to a distant one.
+            patches.enter_context(mock.patch.object(handover, "SLOWER_FACTOR", 1e6))
         yield

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 
@@ -120,3 +120,50 @@ def test_distant_holder_and_waiter_move() -> None:
         scene.wait(20.0)
         assert all(half.over for half in before)
         assert lock.held
+
+
+def connections(scene: Scene) -> list[object]:
+    return [half for router in ROUTERS for half in scene.network.halves("client1", router)]
+
+
+@pytest.mark.parametrize(
+    ("locks", "watches", "prefixes", "moves"),
+    [(64, 0, 0, True), (65, 0, 0, False), (0, 31, 0, True), (0, 32, 0, False), (0, 0, 10, True), (0, 0, 11, False)],
+)
+def test_client_moves_only_if_that_is_cheap(scene: Scene, monkeypatch, locks, watches, prefixes, moves) -> None:
+    async def watch(name: str) -> None:
+        async for _ in client.watch(prefix=name) if prefixes else client.watch(name):
+            pass
+
+    monkeypatch.setattr(dialing, "REBALANCE_S", 7.0)
+    scene.network.place(Geography())
+    client = scene.connect("balancer")
+    for number in range(locks):
+        scene.hold(client, f"held/{number}", ttl=3600)
+    for number in range(watches + prefixes):
+        scene.process.spawn(watch(f"watched/{number}"), "watch")
+    scene.run.routers[0].kill()
+    scene.wait(3.0)
+    (before,), dials = connections(scene), len(scene.dials)
+    scene.wait(9.0)
+    assert (before not in connections(scene), len(scene.dials) > dials) == (moves, moves)
+
+
+@pytest.mark.usefixtures("restless")
+@pytest.mark.parametrize("far_from", [("client1",), NODES])
+def test_client_stays_if_the_other_routers_are_slower(scene: Scene, far_from) -> None:
+    for router, host in product(ROUTERS[1:], far_from):
+        scene.network.path(router, host).distance_s = 0.1
+    scene.connect("routers")
+    (connection,) = connections(scene)
+    scene.wait(10.0)
+    assert connection in connections(scene)
+
+
+def test_failed_attempts_back_off(scene: Scene, monkeypatch) -> None:
+    monkeypatch.setattr(dialing, "REBALANCE_S", 0.5)
+    for router in scene.run.routers[1:]:
+        router.kill()
+    scene.connect("routers")
+    scene.wait(20.0)
+    assert 3 <= len(scene.dials) <= 6
