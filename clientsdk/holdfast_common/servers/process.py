@@ -31,7 +31,7 @@ GROWTH_FACTOR: Final = 1.5
 """The growth since the last collection of the whole heap at which the next one is due."""
 STATE_PAUSE_S_MAX: Final = 0.2
 """The longest such collection in a server with a large state, whose replicas would all pause together."""
-BLOCK_SCAN_S_MIN: Final = 0.25e-6
+BLOCK_SCAN_S_MIN: Final = 0.35e-6
 """The time that a collection is expected to take for each memory block, unless the last one was slower."""
 MEASURING_SHARE_MAX: Final = 0.002
 """The largest share of a server's time for measuring its heap, which is slower if that is large or fragmented."""
@@ -54,7 +54,8 @@ FREEING_PAUSE_S: Final = 0.010
 class _HeapCollector:
     """Collects the whole heap, including frozen objects, whenever it has grown by ``GROWTH_FACTOR``.
 
-    This bounds the memory of old reference cycles, which any release of a library can add.
+    This bounds the memory of old reference cycles, which any release of a library can add. Additional
+    connections do not count as growth, because a pause does most harm while a crowd of clients reconnects.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, pause_s_max: float) -> None:
@@ -67,10 +68,9 @@ class _HeapCollector:
         started = time.thread_time()
         size = heap_size()
         interval_s = max(TURNOVER_CHECK_S, (time.thread_time() - started) / MEASURING_SHARE_MAX)
-        has_grown = any(now > GROWTH_FACTOR * before for now, before in zip(size, self._baseline, strict=True))
         # With PYTHONMALLOC=malloc, Python counts no blocks, and the pause is unknown.
         blocks = size.blocks or math.inf
-        if has_grown and blocks * self._block_scan_s <= self._pause_s_max:
+        if size.growth_since(self._baseline) > GROWTH_FACTOR and blocks * self._block_scan_s <= self._pause_s_max:
             gc.unfreeze()
             _freeze_live_objects()
             self._block_scan_s = max(BLOCK_SCAN_S_MIN, (time.thread_time() - started) / blocks)

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from holdfast_common.servers._heap import HeapSize
+
 PROGRAM = """
 import asyncio
 import gc
@@ -210,3 +212,8 @@ def test_frozen_cycles_are_collected_when_the_heap_grows(is_node: bool) -> None:
 @pytest.mark.parametrize(("is_node", "expected"), [(False, "peak < 50"), (True, "peak == 100")])
 def test_cycles_with_large_buffers_are_collected_unless_a_node_would_pause_long(is_node: bool, expected: str) -> None:
     run(FROZEN_CYCLES.format(data="bytes(500_000)", state=900_000, is_node=is_node, expected=expected))
+
+
+@pytest.mark.parametrize(("open_files", "growth"), [(0, 2), (1000, 2), (3000, 1)])
+def test_additional_connections_do_not_count_as_growth(open_files: int, growth: int) -> None:
+    assert HeapSize(200, 0, open_files).growth_since(HeapSize(100, 0, 1000)) == growth
