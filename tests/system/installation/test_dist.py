@@ -56,6 +56,7 @@ CONTRACTS = (
     "tests/system/integration/test_redis_page.py::test_library_and_sdk_exclude_each_other[redis-py]",
     *(f"tests/agent/test_{name}.py" for name in ("processes", "restart", "lasting_grants", "released_is_free")),
     "tests/system/holders/test_contract.py",
+    "tests/system/integration/garbage",
 )
 """The contract tests of the SDK's protocol, HTTP, gRPC, the Redis protocol and the agent, on compiled servers."""
 

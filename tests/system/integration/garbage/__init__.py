@@ -1,0 +1,1 @@
+"""Tests that servers free what has ended without the garbage collector."""
