@@ -76,7 +76,7 @@ router:
   settings: {}
   resources:
     requests: {cpu: 500m, memory: 256Mi}
-    limits: {memory: 1Gi}
+    limits: {memory: 2Gi} # fits 16,384 connections (docs/operations/capacity.md)
 
 # Run an agent on each machine. Its namespace needs the Pod Security level "privileged".
 agent:

@@ -70,7 +70,7 @@ spec:
             - ALL
         resources:
           limits:
-            memory: 1Gi
+            memory: 2Gi
           requests:
             cpu: 500m
             memory: 256Mi
