@@ -31,7 +31,7 @@ from .wire import Endpoint
 
 ROUND_CONNECTIONS: Final = 5000
 ROUNDS_MIN: Final = 4
-REST_S: Final = 2.0
+REST_S: Final = 3.0
 """The time that the servers get to close their ends of the connections."""
 
 

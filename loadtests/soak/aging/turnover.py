@@ -15,14 +15,12 @@ from holdfast.errors import HoldfastError, NotFound
 
 from .callers import CALLERS, TTL_MS, Caller, Refused
 from .tenants import AGENT_TENANTS, TENANTS, Login, Tenants
-from .wire import Endpoint, Wire
+from .wire import LINGER_S, Endpoint, Wire
 
 OPEN: Final = 1050
 """The number of connections that are open at once."""
 WORKERS: Final = 48
 TIMEOUT_S: Final = 30.0
-LINGER_S: Final = 0.5
-"""The time for which a caller lets the server respond to its last message."""
 SHORT_WAIT_MS: Final = 2000
 USES: Final = tuple(itertools.product(CALLERS, ("hold", "wait", "watch")))
 ENDINGS: Final = {"finished": 8, "closed": 4, "dropped": 4, "reset": 4, "garbled": 2, "cut off": 2, "broken": 1}

@@ -6,7 +6,10 @@ import asyncio
 import socket
 import ssl
 import struct
-from typing import NamedTuple, cast
+from typing import Final, NamedTuple, cast
+
+LINGER_S: Final = 0.5
+"""The time for which a client lets the server respond to its last message."""
 
 
 class Endpoint(NamedTuple):
@@ -64,8 +67,10 @@ class Wire(asyncio.Protocol):
         return data
 
     def close(self) -> None:
+        """End the TLS session, and close the socket soon even if the server does not respond, as grpcio does not."""
         if self._transport is not None:
             self._transport.close()
+            asyncio.get_running_loop().call_later(LINGER_S, self.drop)
 
     def drop(self) -> None:
         """Close the socket without ending the TLS session, as the exit of a process does."""
