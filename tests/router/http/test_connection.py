@@ -81,3 +81,9 @@ async def test_trailers_and_chunk_lines_are_limited_and_never_become_headers(bod
     assert response.startswith(f"HTTP/1.1 {status}")
     assert response.count("HTTP/1.1") == 1
     assert response.endswith('["x-request-id","connection","transfer-encoding"]') == (status == 200)
+
+
+async def test_connection_trailer_does_not_hide_the_next_request():
+    first = f"/ HTTP/1.1\r\n{CHUNKED}0\r\nConnection: close\r\n\r\n"
+    response = await response_to(f"{first}GET /", lambda _: json_of([]), "\r\nignored after the last request")
+    assert response.count("HTTP/1.1 200") == 2
