@@ -17,6 +17,7 @@ from holdfast_common.protocol.stream import pack
 from tests.sdk.service import KEY
 from tests.sdk.test_choosing_routers import agent_for
 from tests.sdk.test_connections import Relay
+from tests.sdk.test_key_file import UNKNOWN
 from tests.support.name_server import NameServer
 from tests.support.polling import until
 from tests.support.ports import free_ports
@@ -207,3 +208,23 @@ async def test_key_is_rejected_without_name_servers_only_if_all_addresses_refuse
     with pytest.raises(holdfast.Unauthenticated):
         async with hold(f"holdfast://{host}"):
             pass
+
+
+async def test_status_request_continues_after_a_refusal_at_a_missing_name(retired, foreign):
+    port, hellos = foreign
+    with pytest.raises(holdfast.Unavailable, match="no longer exists"):
+        await asyncio.to_thread(fetch_status, f"holdfast://{await retired(port)},{await retired(port)}", KEY)
+    assert len(hellos) == 2
+
+
+async def test_holder_uses_its_previous_key_if_a_remembered_address_refuses_the_new_one(
+    retired, service, routers, tmp_path, monkeypatch
+):
+    (file := tmp_path / "key").write_text(KEY)
+    monkeypatch.delenv("HOLDFAST_API_KEY", raising=False)
+    monkeypatch.setenv("HOLDFAST_API_KEY_FILE", str(file))
+    async with holdfast.connect(f"holdfast://{await retired(routers[0].port)}") as client, client.lock("a") as lock:
+        file.write_text(UNKNOWN)
+        service.cut()
+        await lock.renew()
+        assert lock.held

@@ -17,7 +17,7 @@ from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.dns import lookup_limit_s, resolver
 from holdfast._transport.url import Address, parse_url
 from holdfast._util.fork import delaying_forks
-from holdfast_common.protocol.errors import BadMessage, Unavailable
+from holdfast_common.protocol.errors import BadMessage, HoldfastError, Unavailable
 from holdfast_common.protocol.frames import DECODE_ERRORS, encode
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Hello, Msg, Role, decode_refusal
@@ -76,7 +76,7 @@ def fetch_status(
             if isinstance(result, ClusterStatus):
                 return result
             if isinstance(result, list):
-                untried[:0] = result
+                untried = sorted(result + untried, key=lambda target: resolver.is_missing(target[0]))
             elif not isinstance(result, Unavailable):
                 raise result
             else:
@@ -117,6 +117,10 @@ def _fetch(host: str, port: int, ip: str, api_key: str, timeout_s: float, tls: T
         reason = f"timed out {SILENCE_HINT}"
     except OSError as error:
         reason = explain_dial_error(error, tls) if tls is not None else error.strerror or str(error)
+    except HoldfastError as error:
+        if not resolver.is_missing(host):
+            raise
+        reason = f"the name no longer exists, and its last address refuses the client: {error}"
     except DECODE_ERRORS as error:
         raise BadMessage(f"the router at {join_address(host, port)} sent an invalid status: {error}") from None
     raise _no_response(host, port, reason)
