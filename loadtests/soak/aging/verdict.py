@@ -21,6 +21,8 @@ FAILED_RATIO_MAX: Final = 0.01
 MIB_PER_CONNECTION_MAX: Final = 1 / 10_000
 COUNT_RISE_MAX: Final = 3
 """The allowed rise of descriptors and of threads."""
+REVOKED_DESCRIPTORS: Final = 12
+"""The agent's descriptors for the processes whose keys one round revokes. It closes them after their locks expire."""
 CLIENT_MIB: Final = 1.15 * 700 / MIB
 """The memory that a node needs for each recent client, from docs/operations/capacity.md."""
 
@@ -102,7 +104,7 @@ def rises(rounds: Sequence[Round]) -> Iterator[Rise]:
     # A node keeps the memory of its peak.
     recent = [_recent_clients(rounds, each.ended_s) for each in rounds]
     new_clients = max(recent) - max(recent[: len(rounds) - len(half) + 1])
-    bounded = {("node", "memory"): new_clients * CLIENT_MIB}
+    bounded = {("node", "memory"): new_clients * CLIENT_MIB, ("agent", "descriptors"): REVOKED_DESCRIPTORS}
     for process in half[0].used:
         for resource in Usage.__struct_fields__:
             values = [getattr(each.used[process], resource) for each in half]
