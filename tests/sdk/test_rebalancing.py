@@ -51,12 +51,12 @@ async def test_client_moves_when_notified_unless_its_order_is_fixed(
         assert not [record for record in caplog.records if record.levelno > logging.INFO and record.name == "holdfast"]
 
 
-@pytest.mark.parametrize("is_slower", [False, True])
+@pytest.mark.parametrize("is_slower", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_threaded_client_without_locks_times_both_routers(routers, is_slower, monkeypatch):
     def delay(connection, *message):
         seen.add(connection)
-        if first and (connection in first) != is_slower:
-            asyncio.get_running_loop().call_later(0.3, handle, connection, *message)
+        if first and (connection in first) != is_slower and message[0] != Msg.HELLO:
+            asyncio.get_running_loop().call_later(3 if is_slower else 0.3, handle, connection, *message)
         else:
             asyncio.get_running_loop().call_later(0.02, handle, connection, *message)
 
