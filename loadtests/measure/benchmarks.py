@@ -48,6 +48,7 @@ def unpack_releases() -> None:
 ROUTINE = {
     "bench": Benchmark(1.5, "loadtests.bench --seconds 2.5 --repetitions 3"),
     "steady": Benchmark(5.7, "loadtests.steady --turns 4 --seconds 2.5 --warm-up 0.5"),
+    "keepalives": Benchmark(2.2, "loadtests.keepalives"),
     "layouts": Benchmark(1.4, "loadtests.capacity.check"),
     "interfaces": Benchmark(
         21,
