@@ -158,6 +158,26 @@ def test_release_is_given_up_when_the_lease_has_expired_without_an_agent(program
     assert not program.core.holds_locks
 
 
+@pytest.mark.parametrize("ttl_ms", [TTL_MS, 61_000])
+@pytest.mark.parametrize("listens", [False, True])
+def test_lock_that_only_expires_costs_one_write(program, ttl_ms, listens):
+    program.core.watches_losses = listens
+    hold = AgentHold(program.core, NAME, ttl_ms, 0, None, None, False)
+    hold.acquire(Promise(), program)
+    program.pass_time(ttl_ms + 2_000)
+    assert not program.is_held(hold)
+    assert not {Kind.SETTLE, Kind.RELEASE} & set(program.world.kinds())
+
+
+def test_lock_is_handed_over_if_the_agent_notices_its_expiry_first(program):
+    hold = renewed(program)
+    program.pass_time(2 * TTL_MS, is_stopped=True)
+    program.pass_time(TTL_MS)
+    assert program.is_held(hold)
+    program.release_elsewhere(hold)
+    assert not program.is_held(hold)
+
+
 def stop_at_release(program):
     def ignore():
         assert program.requests[-1] == AgentMsg.RELEASE

@@ -147,6 +147,8 @@ class Listen(Struct, array_like=True, gc=False):
     """Whether the process asks for quiet grants on this connection. The request lasts until the agent reloads."""
     throttling: bool = False
     """Whether the process asks for THROTTLED messages."""
+    hands_over_expired: bool = False
+    """Whether the process sends HAND_OVER when a lock with ``renew=False`` expires, if that lock needs it."""
 
 
 class Lost(Struct, array_like=True, gc=False):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, Protocol
 
@@ -26,8 +27,9 @@ IDLE_MS: Final = 10_000.0
 """The idle time after which a connection is closed, unless it is the only one."""
 LISTEN_AGAIN_MS: Final = 250.0
 """The minimum time between two repeated requests for quiet grants, which an agent before 0.5 never accepts."""
-_LISTEN: Final = encode(Listen(hands_over=True, reconnects=True, throttling=True))
-_LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True, throttling=True))
+_listen: Final = partial(Listen, hands_over=True, reconnects=True, throttling=True, hands_over_expired=True)
+_LISTEN: Final = encode(_listen())
+_LISTEN_QUIETLY: Final = encode(_listen(quiet=True))
 _RETRIED_WITH_NEW_KEY: Final = (AgentMsg.ACQUIRE, AgentMsg.LOOK, AgentMsg.GET)
 """The requests that are sent again if their key was rejected and the key file has a new one."""
 
