@@ -45,6 +45,7 @@ class ReentrantLock(Nesting, Lock):
         acquire = NestedAcquire(self._callbacks, True)
         self._acquires.identify_block(acquire)
         task, callers = self._ownership.identify_block()
+        self._follow_client()
         self._ownership.note_failure(task, callers)  # until the block has its grant
         if (grant := self._adopt(acquire, task)) is not None:
             with self._confirming(acquire, grant):

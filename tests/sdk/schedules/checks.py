@@ -198,6 +198,21 @@ class Call:
         if not lock.held:
             self.note_grant_gone("held is false in a body")
 
+    def check_helper(self, lock) -> None:
+        """Check that a helper with this call's context gets the call's own token or none."""
+        self.record.counts["helpers after their block" if self.has_left else "helpers in their block"] += 1
+        is_set = self._plan.kind_name == "set"
+        readers = [lambda: lock.tokens[self.name] if is_set else lock.token]
+        if self.step.form in ("decorator", "name_function") and not is_set:
+            readers.append(holdfast.current_token)
+        for read in readers if self.tokens else ():
+            try:
+                if (token := read()) not in self.tokens.values():
+                    self.record.fault("a helper has another grant's token", token)
+            except (holdfast.LockLost, holdfast.NotHeld):
+                if not (self.has_left or self.may_lose()):
+                    self.record.fault("a healthy holder's helper has no token")
+
     def leave(self) -> None:
         self.record.inside.remove(self)
         self.has_left = True

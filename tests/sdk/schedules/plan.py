@@ -52,6 +52,7 @@ class Step:
 class Plan:
     def __init__(self, seed: int, *, has_tasks: bool, is_simulated: bool, without: Collection[str] = ()) -> None:
         rng = self._rng = Random(seed)
+        self._helper_rng = Random(f"helpers {seed}")
         self.seed, self.has_tasks, self._without = seed, has_tasks, without
         self.kind_name = rng.choice(self._allowed([*KINDS, *["exclusive"] * 3, "reentrant", "claim"]))
         self.kind = KINDS[self.kind_name]
@@ -143,6 +144,8 @@ class Plan:
         )
         rates["late"] = 0.4 * bool(interruption)
         habits = frozenset(self._allowed(habit for habit, rate in rates.items() if rng.random() < rate))
+        if form in BLOCK_FORMS and self._helper_rng.random() < 0.4:
+            habits = habits.union(self._allowed(["leaves-helper"]))
         return Step(
             form=form,
             pause=rng.choice(self._pauses),

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
 
 import holdfast
 
@@ -21,6 +25,8 @@ OUTAGE_TTL_S = 0.2
 class Program(ABC):
     def __init__(self, record: Record) -> None:
         self.record, self.plan, self.stage = record, record.plan, record.stage
+        self._helpers: list[tuple[Context, Callable[[], None]]] = []
+        """The checks that blocks have left behind. Each later body runs them in a new task or thread."""
         self.is_running = False
         self.unfinished: list[object] = list(range(len(self.plan.scripts)))
         """The numbers of the scripts, and the calls that helpers have taken over."""
@@ -42,6 +48,10 @@ class Program(ABC):
     @abstractmethod
     async def wait_for_loss(self, lock) -> None:
         """Wait for ``lock.lost``."""
+
+    @abstractmethod
+    def start_helper(self, context: Context, check: Callable[[], None]) -> None:
+        """Run the check in another task or thread."""
 
     @abstractmethod
     def stacks(self) -> str:
@@ -90,6 +100,10 @@ class Program(ABC):
     async def work(self, call: Call, lock) -> None:
         """Do what a body does between entering and leaving."""
         habits, rival, is_doomed = call.step.habits, self.stage.rival, self._expires
+        if "leaves-helper" in habits:
+            self._helpers.append((copy_context(), partial(call.check_helper, lock)))
+        for context, check in self._helpers[-2:]:
+            self.start_helper(context.copy(), check)
         if "renews" in habits:
             await result_of(lock.renew())
         if "breaks" in habits and call.name in call.tokens:
@@ -208,10 +222,20 @@ class Program(ABC):
                 await self._check_free(sibling_of(name))
         if any(lock.held for lock in self._locks):
             self.record.fault("held is true after the last release")
+        self._check_records()
         if session := self.options.get("session"):
             self.record.threaten()
             with suppress(holdfast.SessionLost):
                 await result_of(session.end())
+
+    def _check_records(self) -> None:
+        """Check that the records grow with the callers, not with their calls. No public member shows them."""
+        limit = 2 * len(self.plan.scripts) + 1
+        for lock in self._locks:
+            records = lock._ownership.all()
+            owners = Counter(record.holder.running_owner for record in records[1:])
+            if len(records) > limit or any(count > 2 for owner, count in owners.items() if owner is not None):
+                self.record.fault("ended grants pile up", len(records))
 
     async def _check_free(self, name: str) -> None:
         waited = 0

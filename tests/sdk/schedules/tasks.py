@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, nullcontext
+from contextvars import Context
 
 import holdfast
 
@@ -62,6 +64,15 @@ class TaskProgram(Program):
 
     async def wait_for_loss(self, lock) -> None:
         await lock.lost
+
+    def start_helper(self, context: Context, check: Callable[[], None]) -> None:
+        async def read() -> None:
+            check()
+
+        context.run(self._spawn, "reader", read())
+        thread = threading.Thread(target=context.run, args=[check], name="reader")
+        thread.start()
+        thread.join()  # The thread reads while the loop is running the task of the latest holder.
 
     def stacks(self) -> str:
         lines = []

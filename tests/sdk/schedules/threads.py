@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
+from contextvars import Context
 from types import FrameType
 
 import holdfast
@@ -46,6 +47,9 @@ class ThreadProgram(Program):
 
     async def wait_for_loss(self, lock) -> None:
         lock.lost.wait(2 * self.stage.patience_s)
+
+    def start_helper(self, context: Context, check: Callable[[], None]) -> None:
+        self._threads.append(spawn("reader", context.run, check))
 
     def stacks(self) -> str:
         frames = sys._current_frames()

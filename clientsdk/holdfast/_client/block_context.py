@@ -1,0 +1,69 @@
+"""Keeps the grant of each block in the context, so that a helper which outlives the block gets no later token."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextvars import ContextVar
+from copy import copy
+from typing import Any, Final, TypeVar, cast
+from weakref import ref
+
+from .grant import RELEASED, GrantRecord
+
+G = TypeVar("G", bound=GrantRecord[Any])
+
+_SWEEP_INTERVAL: Final = 32
+_blocks: Final[ContextVar[Mapping[ref[Any], Block]]] = ContextVar("holdfast blocks", default={})  # noqa: B039
+"""The innermost block on each lock object. Contexts share the mapping, so every change copies it."""
+
+
+class Block:
+    """A block's grant. The reference is weak, because a timer's context must not keep a task or a client alive."""
+
+    __slots__ = ("grant_ref", "hold")
+
+    def __init__(self, grant: GrantRecord[Any]) -> None:
+        self.grant_ref, self.hold = ref(grant), grant.hold
+
+    def grant(self, template: G) -> G:
+        """Return the record, or else an ended one that reports the same loss."""
+        if (grant := self.grant_ref()) is None:
+            grant = template.blank()
+            grant.hold, grant.phase = self.hold, RELEASED
+        return cast(G, grant)
+
+
+def find(lock: object) -> Block | None:
+    return blocks.get(ref(lock)) if (blocks := _blocks.get()) else None
+
+
+def enter(lock: object, grant: GrantRecord[Any]) -> Block | None:
+    """Record the start of a block, and return the block that it hides."""
+    blocks, key = _blocks.get(), ref(lock)
+    if blocks and not len(blocks) % _SWEEP_INTERVAL:  # Each task of an endless chain may start the next in a block.
+        blocks = {each: block for each, block in blocks.items() if each() is not None}
+    block = grant.holder.block = Block(grant)
+    _blocks.set({**blocks, key: block})
+    return blocks.get(key)
+
+
+def leave(lock: object, grant: GrantRecord[Any], outer: Block | None) -> None:
+    """Record the end of a block, unless another context has entered it."""
+    blocks, key = {**_blocks.get()}, ref(lock)
+    if (block := blocks.pop(key, None)) is not None and block.grant_ref() is grant:
+        _blocks.set(blocks if outer is None else {**blocks, key: outer})
+
+
+def start_acquire(lock: Any) -> None:
+    """Give the caller an entry that earlier helpers do not share, unless their block itself has released the lock."""
+    if (block := find(lock)) is None:
+        return
+    grant, ownership = block.grant(lock._grant), lock._ownership
+    is_released = grant.in_block and grant.phase is RELEASED and not grant.hold.reason
+    if not (is_released and ownership.is_own(grant, ownership.caller())):
+        _blocks.set({**_blocks.get(), ref(lock): copy(block)})
+
+
+def finish_acquire(lock: object, grant: GrantRecord[Any]) -> None:
+    if (block := find(lock)) is not None:
+        block.grant_ref, block.hold = ref(grant), grant.hold

@@ -1,0 +1,86 @@
+"""A helper with the context of a block gets that block's token or none."""
+
+import asyncio
+import contextlib
+from contextvars import copy_context
+
+import pytest
+
+import holdfast.sync
+from holdfast import LockLost, NotHeld
+from tests.sdk.ownership.callers import KINDS, LOCKS, in_thread
+
+
+def token_of(lock):
+    return lock.tokens["a"] if hasattr(type(lock), "tokens") else lock.token
+
+
+async def read(lock):
+    return token_of(lock)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_helpers_of_a_task_get_no_later_token(holdfast_sim, kind):
+    lock = KINDS[kind](await holdfast.connect())
+    with contextlib.suppress(KeyError):
+        async with lock:
+            context = copy_context()
+            assert in_thread(context.run, token_of, lock) == await asyncio.create_task(read(lock)) == token_of(lock)
+            raise KeyError  # A job stays due.
+    async with lock:
+        assert not in_thread(context.run, lambda: lock.held)
+        with pytest.raises(NotHeld):
+            in_thread(context.run, token_of, lock)
+        with pytest.raises(NotHeld):
+            await asyncio.create_task(read(lock), context=context)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_helper_of_a_thread_gets_no_later_token(holdfast_sync_sim, kind):
+    lock = KINDS[kind](holdfast.sync.connect())
+    with contextlib.suppress(KeyError), lock:
+        context = copy_context()
+        assert in_thread(context.run, token_of, lock) == token_of(lock)
+        raise KeyError
+    with lock, pytest.raises(NotHeld):
+        in_thread(context.run, token_of, lock)
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_current_token_raises_the_loss_of_its_own_call(holdfast_sync_sim, kind):
+    lock, contexts = LOCKS[kind](holdfast.sync.connect()), []
+
+    @lock
+    def lose():
+        contexts.append(copy_context())
+        holdfast.sync.connect().force_release("a", now=True)
+
+    with contextlib.suppress(LockLost):
+        lose()
+    with lock, pytest.raises(LockLost):
+        contexts[0].run(holdfast.current_token)
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_acquire_after_a_loss_in_a_block_serves_only_later_helpers(holdfast_sync_sim, kind):
+    lock = LOCKS[kind](holdfast.sync.connect())
+    with lock:
+        earlier = copy_context()
+        holdfast.sync.connect().force_release("a", now=True)
+        with pytest.raises(LockLost):
+            lock.release()
+        lock.acquire()
+        assert in_thread(copy_context().run, token_of, lock) == lock.token
+        with pytest.raises(LockLost):
+            in_thread(earlier.run, token_of, lock)
+        lock.release()
+
+
+async def test_helper_thread_does_not_count_as_the_running_task(holdfast_sim):
+    async def other_holder(context):
+        async with slots:
+            return in_thread(context.run, token_of, slots)
+
+    slots = (await holdfast.connect()).semaphore("a", 2)
+    async with slots:
+        assert await asyncio.create_task(other_holder(copy_context())) == slots.token
