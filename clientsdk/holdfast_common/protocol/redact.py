@@ -24,6 +24,8 @@ _ANY_USER_INFO: Final = re.compile(r"\A((?:(?!://).)*://|[^:@]*:).*(?=@)", re.DO
 """Everything that may be a password in a value that was rejected, and therefore need not be a valid URL."""
 _PARAMETER: Final = re.compile(r"([?&;][\w-]{0,32}(?:password|passwd|secret|api[_-]?key)=)[^\s&'\"]+", re.IGNORECASE)
 _PRIVATE_KEY: Final = re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END|\Z)", re.DOTALL)
+_SECRETS: Final = (("hf_", _KEY), ("hfj_", _JOIN_TOKEN), ("=", _PARAMETER), ("-----", _PRIVATE_KEY), ("://", _PASSWORD))
+"""Each pattern with a marker that all its matches contain in lower case. A search for the marker is much faster."""
 
 
 def contains_api_key(text: str) -> bool:
@@ -33,8 +35,10 @@ def contains_api_key(text: str) -> bool:
 
 def without_secrets(text: str) -> str:
     """Hide private keys, the passwords in URLs, and the secrets of API keys and join tokens, but not their ids."""
-    for pattern in (_KEY, _JOIN_TOKEN, _PARAMETER, _PRIVATE_KEY, _PASSWORD):
-        text = pattern.sub(rf"\1{REDACTED}", text)
+    lowered = text.lower()
+    for marker, pattern in _SECRETS:
+        if marker in lowered:
+            text = pattern.sub(rf"\1{REDACTED}", text)
     return text
 
 

@@ -19,6 +19,9 @@ KEY = f"hf_abcdefghijkl_{SECRET}"
 WITH_SECRETS = [
     KEY,
     KEY[:40],
+    f"HF_ABCDEFGHIJKL_{SECRET}",
+    f"HFJ_cluster_0123abcd_{SECRET}",
+    f"/path?API_KEY={SECRET}",
     f"Bearer {KEY}\n",
     f"redis://:{SECRET}@host:6379/0",
     f"rediss://{SECRET}@host:6379",
