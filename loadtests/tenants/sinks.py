@@ -63,7 +63,7 @@ async def http() -> None:
 
 
 async def grpc_calls() -> None:
-    details = ((statuses.DETAILS, statuses.details_of(WHY)),)
+    details = ((statuses.DETAILS, dict(statuses.encode_error(WHY)[2])[statuses.DETAILS]),)
 
     async def refuse(message: bytes, context: Any) -> bytes:
         await context.abort(statuses.status_of(WHY), MESSAGE, details)

@@ -14,7 +14,7 @@ from holdfast.errors import HoldfastError, Overloaded, Unauthenticated
 from ..operations.callers import Caller
 from ..turns import BYTES_PER_COST, REQUEST_COST, Lane, Owner, Turns
 from .call import Call, Metadata
-from .statuses import REQUEST_ID, message_of, status_of, trailers_of
+from .statuses import REQUEST_ID, encode_error
 
 BEARER: Final = "bearer "
 CALL_BYTES: Final = 3 << 10
@@ -93,8 +93,8 @@ class Exchange:
 
     def fail(self, error: HoldfastError, *, definite: bool = True) -> None:
         """End the call with an error. Pass ``definite=False`` if the call may have had an effect."""
-        trailers = (*trailers_of(error, definite=definite), *self.request_ids())
-        self.call.end(status_of(error), message_of(error), trailers)
+        status, details, trailers = encode_error(error, definite=definite)
+        self.call.end_soon(partial(self.call.end, status, details, (*trailers, *self.request_ids())))
 
     def request_ids(self) -> Metadata:
         """Return the trailing metadata with the caller's request ids, or with a generated one."""
@@ -123,5 +123,4 @@ def api_key_of(call: Call) -> str:
 @lru_cache(8)
 def _overload_status(text: str, retry_after_ms: int, definite: bool) -> tuple[grpc.StatusCode, str, Metadata]:
     """Return the status of a call that cannot wait. It is sent outside any turn, so it is encoded only once."""
-    error = Overloaded(text, retry_after_ms)
-    return status_of(error), message_of(error), trailers_of(error, definite=definite)
+    return encode_error(Overloaded(text, retry_after_ms), definite=definite)

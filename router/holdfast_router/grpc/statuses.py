@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 import grpc
-from google.protobuf.any_pb2 import Any
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import ErrorInfo, QuotaFailure, RetryInfo
@@ -15,7 +15,7 @@ from holdfast.errors import HoldfastError, QuotaExceeded
 from holdfast_common.protocol.errors import Throttled
 from holdfast_common.protocol.redact import safe_message
 
-from ..operations import problem_of
+from ..operations import Problem, problem_of
 from ..operations.error_statuses import extra_error_fields
 from .call import Metadata
 
@@ -36,13 +36,9 @@ def status_of(error: HoldfastError) -> grpc.StatusCode:
     return grpc.StatusCode[problem_of(error).grpc]
 
 
-def code_of(error: HoldfastError) -> str:
-    return problem_of(error).slug
-
-
-def reason_of(error: HoldfastError) -> str:
+def reason_of(problem: Problem) -> str:
     """Return the error code in the UPPER_SNAKE_CASE form that ErrorInfo uses."""
-    return problem_of(error).slug.upper().replace("-", "_")
+    return problem.slug.upper().replace("-", "_")
 
 
 def retry_after_ms(error: HoldfastError) -> int:
@@ -54,32 +50,36 @@ def duration_of(milliseconds: int) -> Duration:
     return Duration(seconds=milliseconds // 1000, nanos=milliseconds % 1000 * 1_000_000)
 
 
-def details_of(error: HoldfastError, *, definite: bool = True) -> bytes:
-    """Return the encoded google.rpc.Status. Pass ``definite=False`` if the call may have had an effect."""
-    metadata = {"definite": "true" if definite and error.definite else "false"}
-    metadata |= {name: str(value).lower() for name, value in extra_error_fields(error).items()}
-    details: list[Message] = [ErrorInfo(reason=reason_of(error), domain=DOMAIN, metadata=metadata)]
-    if retry_after_ms(error):
-        details.append(RetryInfo(retry_delay=duration_of(retry_after_ms(error))))
-    quota = _quota_of(error)
+def encode_error(error: HoldfastError, *, definite: bool = True) -> tuple[grpc.StatusCode, str, Metadata]:
+    """Return a failed call's status, message and trailers. Pass ``definite=False`` if it may have had an effect."""
+    problem, message, delay_ms = problem_of(error), message_of(error), retry_after_ms(error)
+    status, code, details = _encode_details(
+        problem, delay_ms, _quota_of(error), definite=definite and error.definite, **extra_error_fields(error)
+    )
+    # Protobuf merges concatenated messages.
+    trailers = [(DETAILS, Status(code=code, message=message).SerializeToString() + details), (CODE, problem.slug)]
+    if delay_ms:
+        trailers.append((PUSHBACK, str(delay_ms)))
+    return status, message, trailers
+
+
+@lru_cache(256)
+def _encode_details(
+    problem: Problem, delay_ms: int, quota: tuple[str, int] | None, **fields: int
+) -> tuple[grpc.StatusCode, int, bytes]:
+    """Return the status, its number, and a google.rpc.Status with only the details. All failed tries share them."""
+    metadata = {name: str(value).lower() for name, value in fields.items()}
+    details: list[Message] = [ErrorInfo(reason=reason_of(problem), domain=DOMAIN, metadata=metadata)]
+    if delay_ms:
+        details.append(RetryInfo(retry_delay=duration_of(delay_ms)))
     if quota is not None:
         subject, limit = quota
         violation = QuotaFailure.Violation(subject=f"quota:{subject}", description=f"limit {limit}")
         details.append(QuotaFailure(violations=[violation]))
-    packed = [Any() for _ in details]
-    for wrapper, detail in zip(packed, details, strict=True):
-        wrapper.Pack(detail)
-    code: int = status_of(error).value[0]
-    encoded: bytes = Status(code=code, message=message_of(error), details=packed).SerializeToString()
-    return encoded
-
-
-def trailers_of(error: HoldfastError, *, definite: bool = True) -> Metadata:
-    """Return the trailing metadata of a failed call."""
-    trailers = [(DETAILS, details_of(error, definite=definite)), (CODE, code_of(error))]
-    if delay_ms := retry_after_ms(error):
-        trailers.append((PUSHBACK, str(delay_ms)))
-    return trailers
+    status, packed = grpc.StatusCode[problem.grpc], Status()
+    for detail in details:
+        packed.details.add().Pack(detail)
+    return status, status.value[0], packed.SerializeToString()
 
 
 def message_of(error: HoldfastError) -> str:

@@ -136,6 +136,17 @@ async def test_every_error_maps_to_its_status_and_reason(front: StubServer, near
         assert answer.details["ErrorInfo"].metadata["definite"] == ("true" if kind.definite else "false")
 
 
+async def test_errors_of_one_kind_keep_their_own_message_and_details(front: StubServer, near: Any) -> None:
+    api = Api(near, TENANT_KEY)
+    for name, running, definite in ("a", True, True), ("b", True, True), ("b", False, True), ("b", False, False):
+        error = front.failing.error = errors.NotDue(name, running)
+        error.definite = definite
+        answer = await refused(api.acquire(name))
+        assert answer.message == str(error)
+        expected = {"running": str(running).lower(), "definite": str(definite).lower()}
+        assert dict(answer.details["ErrorInfo"].metadata) == expected
+
+
 def test_docs_list_every_reason_under_its_status() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "grpc.md").read_text()
     rows = dict(re.findall(r"^\| `([A-Z_]+)` \| (.*) \|$", page, re.MULTILINE))
