@@ -68,7 +68,7 @@ def details_of(error: HoldfastError) -> ProblemDetails:
         retry_after_ms=retry_after_ms or (RETRY_MS if problem.http == 503 else UNSET),
         quota=quota,
         limit=limit,
-        reason=error.reason.name.lower() if isinstance(error, LockLost | SessionLost) else UNSET,
+        reason=error.reason.name.lower() if isinstance(error, (LockLost, SessionLost)) else UNSET,
         **extra_error_fields(error),
     )
 

@@ -71,7 +71,7 @@ PROBLEMS: Final[dict[type[HoldfastError], Problem]] = {
 
 
 def problem_of(error: HoldfastError) -> Problem:
-    return problem_of_kind(type(error))
+    return PROBLEMS.get(type(error)) or problem_of_kind(type(error))
 
 
 def problem_of_kind(error_type: type[HoldfastError]) -> Problem:
