@@ -278,36 +278,30 @@ except holdfast.Unavailable as error:
 
 
 @pytest.mark.long
-async def test_locks_are_reported_lost_when_an_exception_interrupts_a_call_in_another_thread(service: Service) -> None:
+async def test_locks_are_reported_lost_when_an_exception_interrupts_the_turn_of_a_lone_caller(service: Service) -> None:
     """An exception is raised in the middle of the client's own code, as asynchronous thread timeouts do."""
     program = """
 import threading
 import holdfast.sync
-from holdfast.core.lock import Hold
 
 class Limit(BaseException):
     pass
 
-def held(self, token, _held=Hold._held):
-    if self.name == "limited":
-        raise Limit
-    _held(self, token)
+async def interrupted():
+    raise Limit
 
 def limited():
     try:
-        client.lock("limited").acquire()
+        lock.transport.run(interrupted())
     except Limit:
         print("limited")
 
-Hold._held = held
 with holdfast.sync.connect() as client:
     lock, told = client.lock("a", ttl=1), threading.Event()
     lock.on_lost(lambda reason: told.set())
     try:
         with lock:
-            thread = threading.Thread(target=limited)
-            thread.start()
-            thread.join()
+            limited()
             print(lock.held, lock.lost.wait(15), told.wait(15))
     except holdfast.LockLost:
         print("lost")

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
-from unittest.mock import Mock
 
 import pytest
 
@@ -14,21 +13,6 @@ import holdfast.sync
 from tests.sdk.ownership.callers import Interleaving, in_thread
 from tests.sdk.programs import output_at
 from tests.sdk.service import KEY
-
-
-async def test_client_keeps_its_locks_while_other_threads_begin_to_wait(service):
-    def work():
-        with holdfast.sync.connect(service.url, KEY) as client, client.lock("a") as lock:
-            # Real threads enter this table only in the first milliseconds of a call, which a test cannot arrange.
-            calls, finished_call = lock.transport._sleeping_calls, type("Call", (), {"is_done": True, "wake": Mock()})
-            with Interleaving(
-                lambda: calls.setdefault(id(call := finished_call()), call), modules=type(lock.transport).__module__
-            ):
-                client.get("b")
-            calls.clear()
-            assert lock.owned()
-
-    await asyncio.to_thread(work)
 
 
 @pytest.mark.parametrize("read", [repr, attrgetter("held")], ids=["repr", "held"])

@@ -2,7 +2,6 @@
 
 import ctypes
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -34,13 +33,6 @@ class Job(threading.Thread):
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.ident), ctypes.py_object(TimeLimit))
 
 
-def let_wait(client):
-    """Return when the threads that have begun to wait have all left the client's I/O to its background thread."""
-    time.sleep(0.1)
-    for _ in range(2):  # A thread that reads the first response then notices how long it has waited.
-        client.get("limits/any")
-
-
 @pytest.mark.parametrize("way", ["first", "agent"])
 def test_time_limit_ends_every_kind_of_wait_and_harms_no_other_thread(service, urls, way):
     name = f"limits/{way}"
@@ -62,7 +54,6 @@ def test_time_limit_ends_every_kind_of_wait_and_harms_no_other_thread(service, u
         ]
         jobs = [Job(wait) for wait in waits]
         wait_until(lambda: other.get(name).waiters == 4, "the jobs to wait")
-        let_wait(client)
 
         for job in jobs:
             job.end()
@@ -92,7 +83,6 @@ def test_time_limit_of_a_waiting_thread_does_not_break_a_busy_client(service):
             for _ in range(4):
                 job = Job(client.lock("limits/busy").acquire)
                 wait_until(lambda: client.get("limits/busy").waiters, "the job to wait")
-                let_wait(client)
                 job.end()
                 wait_until(lambda: not client.get("limits/busy").waiters, "the job to leave the queue")
         finally:
