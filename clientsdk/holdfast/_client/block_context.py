@@ -20,10 +20,10 @@ _blocks: Final[ContextVar[Mapping[ref[Any], Block]]] = ContextVar("holdfast bloc
 class Block:
     """A block's grant. The reference is weak, because a timer's context must not keep a task or a client alive."""
 
-    __slots__ = ("grant_ref", "hold")
+    __slots__ = ("grant_ref", "hold", "keeps_grant")
 
     def __init__(self, grant: GrantRecord[Any]) -> None:
-        self.grant_ref, self.hold = ref(grant), grant.hold
+        self.grant_ref, self.hold, self.keeps_grant = ref(grant), grant.hold, False
 
     def grant(self, template: G) -> G:
         """Return the record, or else an ended one that reports the same loss."""
@@ -55,15 +55,18 @@ def leave(lock: object, grant: GrantRecord[Any], outer: Block | None) -> None:
 
 
 def start_acquire(lock: Any) -> None:
-    """Give the caller an entry that earlier helpers do not share, unless their block itself has released the lock."""
+    """Give the caller an entry that earlier helpers do not share, unless it runs their block and has lost nothing."""
     if (block := find(lock)) is None:
         return
     grant, ownership = block.grant(lock._grant), lock._ownership
-    is_released = grant.in_block and grant.phase is RELEASED and not grant.hold.reason
-    if not (is_released and ownership.is_own(grant, ownership.caller())):
-        _blocks.set({**_blocks.get(), ref(lock): copy(block)})
+    runs_block = grant.in_block and ownership.is_own(grant, ownership.caller())
+    keeps_grant = runs_block and grant.is_valid  # The acquire can only be for a further grant, in another task.
+    if not (keeps_grant or (runs_block and grant.phase is RELEASED and not grant.hold.reason)):
+        block = copy(block)
+        _blocks.set({**_blocks.get(), ref(lock): block})
+    block.keeps_grant = keeps_grant
 
 
 def finish_acquire(lock: object, grant: GrantRecord[Any]) -> None:
-    if (block := find(lock)) is not None:
+    if (block := find(lock)) is not None and not block.keeps_grant:
         block.grant_ref, block.hold = ref(grant), grant.hold

@@ -84,3 +84,12 @@ async def test_helper_thread_does_not_count_as_the_running_task(holdfast_sim):
     slots = (await holdfast.connect()).semaphore("a", 2)
     async with slots:
         assert await asyncio.create_task(other_holder(copy_context())) == slots.token
+
+
+async def test_block_keeps_its_token_while_it_acquires_the_next_permit(holdfast_sim):
+    slots = (await holdfast.connect()).semaphore("a", 2)
+    async with slots:
+        token, acquire = slots.token, asyncio.create_task(slots.acquire())
+        await asyncio.sleep(1)
+        assert slots.token == await asyncio.create_task(read(slots)) == token < acquire.result().token
+    await acquire.result().release()
