@@ -106,3 +106,33 @@ socket.socket.recv = lambda *args: readers.add(threading.get_ident()) or receive
 start(work).join()
 """
     await output_at(service.url, program)
+
+
+async def test_finalizer_closes_a_shared_client_at_exit(service: Service) -> None:
+    program = """
+import threading, holdfast.sync
+
+class App:
+    def __del__(self):
+        self.client.close()
+        print("closed")
+
+app = App()
+app.client = holdfast.sync.connect(timeout=30)
+threading.Thread(target=app.client.get, args=["a"]).start()
+"""
+    assert await output_at(service.url, program) == "closed"
+
+
+@pytest.mark.parametrize("system", SYSTEMS[2:])
+async def test_client_works_after_a_call_in_the_thread_pool_of_gevent(service: Service, system: str) -> None:
+    skip_unless_available(system)
+    program = f"""{system}
+import gevent
+
+client = holdfast.sync.connect(timeout=30)
+gevent.get_hub().threadpool.apply(client.get, ["a"])
+with client.lock("a") as lock:
+    print(lock.owned())
+"""
+    assert await output_at(service.url, program) == "True"
