@@ -47,19 +47,19 @@ class TunnelMachine(ClientMachine):
         near.other.other = near
         self._ends[near] = None
         assert self.process is not None
-        self.process.spawn(self._connect(near), "tunnel")
+        self.process.spawn(self._connect(near, near.other), "tunnel")
         return near
 
-    async def _connect(self, near: TunnelEnd) -> None:
+    async def _connect(self, near: TunnelEnd, far: TunnelEnd) -> None:
         try:
             if self.world.now >= self._down_until:
-                await self._routers.connect(near.other)
+                await self._routers.connect(far)
         except Unavailable:
             pass
         finally:
-            if near.is_closed or near.other.is_closed:
+            if near.is_closed or far.is_closed:
                 near.close()
-                near.other.close()
+                far.close()
             else:
                 self.world.count("state: tunnel opened")
                 near.transport.resume_reading()
