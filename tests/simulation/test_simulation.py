@@ -29,6 +29,8 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "timers-run-before-their-time": "a direct run of a client's timers leaves no old timer that delays a loss",
+    "agent-stops-before-hand-over": "an expired lock is handed over although its agent stops just after the deadline",
     "only-node-moves-while-router-restarts": "a router finds a node through one of several ports of a --join name",
     "suspend-while-connecting": "a timer from before a suspend does not delay the report of a later loss",
     "timeout-beside-hold-of-killed-agent": "an acquire that times out is not blamed for a killed agent's hold",
