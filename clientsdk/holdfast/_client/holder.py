@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Self
 if TYPE_CHECKING:
     from holdfast_common.protocol.frames import Reason
 
-    from .block_context import Block
     from .ownership.lineage import AcquireCall
     from .ownership.probes import CallPath
 
@@ -26,8 +25,9 @@ class Holder:
     """The call that has acquired the grant. It is None once a block has the grant."""
     call: AcquireCall | None = None
     """The same call with its ancestry, if a task has made it."""
-    block: Block | None = None
-    outer_block: Block | None = None
+    block: Any = None
+    """The block's entry in the context. Its type is in ``block_context``, which imports this module."""
+    outer_block: Any = None
     """The entry of the context that ``block`` hides until it ends."""
     frame_id = 0
     """The id of the frame that has entered the block, if another task or thread may resume that frame."""
