@@ -37,7 +37,7 @@ def test_summary_counts_operations_faults_gaps_and_losses() -> None:
     assert any(line.split() == ["acquire", "2", "0", "0"] for line in lines)
     assert any(line.split() == ["get", "0", "0", "1"] for line in lines)
     assert "1 faults: kill_node 1" in lines
-    assert "time without a grant at faults of nodes: median 10.00 s, longest 10.00 s" in lines
+    assert "time without a grant at faults of nodes: median 10.00 s, longest 10.00 s (kill_node)" in lines
     assert "unguarded set: 3 additions acknowledged, 1 lost" in lines
     assert lines[-2:] == ["violations: 1", "  two holders of 'a<b>': from 20.000000"]
 
