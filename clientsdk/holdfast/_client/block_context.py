@@ -13,7 +13,7 @@ from .grant import RELEASED, GrantRecord
 G = TypeVar("G", bound=GrantRecord[Any])
 
 _SWEEP_INTERVAL: Final = 32
-_blocks: Final[ContextVar[Mapping[ref[Any], Block]]] = ContextVar("holdfast blocks", default={})  # noqa: B039
+_blocks: Final[ContextVar[Mapping[ref[Any], Block]]] = ContextVar("holdfast blocks", default={})  # noqa: B039 - constant
 """The innermost block on each lock object. Contexts share the mapping, so every change copies it."""
 
 
