@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from copy import copy
 from typing import Final
 
 from holdfast_common.protocol.errors import HoldfastError
@@ -50,7 +51,7 @@ class BriefConnection:
             if Msg.REFUSED in self.bodies:
                 raise decode_refusal(self.bodies[Msg.REFUSED]).error()
             if self._error is not None:
-                raise self._error
+                raise copy(self._error)  # The traceback refers to this object, which must not keep it.
             self._changed.clear()
             await self._changed.wait()
         return self.bodies[kind]

@@ -51,8 +51,8 @@ async def open_link(
         except ssl.SSLCertVerificationError as error:
             if getattr(error, "verify_code", None) != _NAME_MISMATCH:
                 raise
-            mismatches.append(error)
-    raise mismatches[0]
+            mismatches.append(error.with_traceback(None))  # The traceback refers to this list.
+    raise mismatches.pop(0)
 
 
 async def _connect(factory: Callable[[], Connection], endpoints: list[tuple[str, int]], **tls: Any) -> Connection:

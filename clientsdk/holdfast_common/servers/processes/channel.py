@@ -7,10 +7,11 @@ import itertools
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
+
+from holdfast_common.servers.streams import until_stream_ends
 
 _LENGTH: Final = struct.Struct("<I")
 
@@ -31,7 +32,7 @@ class Channel:
         self._writer = writer
         responses: set[asyncio.Task[None]] = set()
         try:
-            with suppress(asyncio.IncompleteReadError, OSError):
+            with until_stream_ends():
                 while True:
                     (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
                     request_id, name, body = msgspec.msgpack.decode(await reader.readexactly(length))

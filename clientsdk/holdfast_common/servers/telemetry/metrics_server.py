@@ -12,6 +12,7 @@ from holdfast_common.protocol.security.tls import Certificates
 from holdfast_common.protocol.text.addresses import join_address
 from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.logs import LogThrottle
+from holdfast_common.servers.streams import until_stream_ends
 
 from ._first_samples import TIMEOUT_HEADER, zero_period_s
 
@@ -71,14 +72,15 @@ class MetricsServer:
             return
         self._writers.add(writer)
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                head = await reader.readuntil(b"\r\n\r\n")
-                response = await self._respond(head)
-                if not writer.is_closing():  # uvloop raises an error for a write to a closed connection.
-                    writer.write(response)
-                writer.close()
-                await writer.wait_closed()
-        except (EOFError, asyncio.LimitOverrunError, OSError):
+            with until_stream_ends():
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    head = await reader.readuntil(b"\r\n\r\n")
+                    response = await self._respond(head)
+                    if not writer.is_closing():  # uvloop raises an error for a write to a closed connection.
+                        writer.write(response)
+                    writer.close()
+                    await writer.wait_closed()
+                return
             # The client sent no request or is not reading. A graceful close would keep the response buffered.
             writer.transport.abort()
         finally:

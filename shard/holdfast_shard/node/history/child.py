@@ -18,6 +18,7 @@ from typing import Final
 from holdfast_common.protocol.history import Failure, failure
 from holdfast_common.protocol.limits import HISTORY_QUEUE_BYTES
 from holdfast_common.servers.logs import LogThrottle
+from holdfast_common.servers.streams import until_stream_ends
 from holdfast_shard.recorder import channel
 
 TICK_S: Final = 2.0
@@ -148,7 +149,7 @@ class RecorderProcess:
         self._writer, self._silent_ticks, self._last_warning = writer, 0, ""
         ticker = asyncio.create_task(self._tick(writer), name="recorder's ticks")
         try:
-            with suppress(asyncio.IncompleteReadError, OSError):
+            with until_stream_ends():
                 while True:
                     header = await reader.readexactly(channel.RESPONSE_HEADER.size)
                     length, is_warning = channel.RESPONSE_HEADER.unpack(header)

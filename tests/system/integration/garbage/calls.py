@@ -127,6 +127,17 @@ class Calls:
         await anext(watch)
         self.waits.append(asyncio.ensure_future(asyncio.wait_for(anext(watch), self._wait_s)))
 
+    async def open_scrape(self, url: str) -> None:
+        """Begin a request to a node's metrics port, which needs a client certificate."""
+        files = self._cluster.directory / "tls"
+        context = ssl.create_default_context(cafile=self._cluster.authority)
+        context.check_hostname = False
+        context.load_cert_chain(files / "client.pem", files / "client-key.pem")
+        _, writer = await asyncio.open_connection("127.0.0.1", urlsplit(url).port, ssl=context)
+        self.writers.append(writer)
+        self._cleanup.callback(writer.close)
+        writer.write(b"GET /metrics HTTP/1.1\r\n")
+
     async def open_unfinished(self, *urls: str) -> None:
         """Stop before the TLS handshake and before the login."""
         for url in (self._cluster.url, self._cluster.http_url, self._cluster.resp_url):

@@ -82,10 +82,10 @@ def probed() -> Iterator[ProbedCluster]:
         yield cluster
 
 
-ENDINGS = ("timeout", "deletion", "close", "reset", "bad-input", "break", "revocation", "node-restart")
+ENDINGS = ("timeout", "deletion", "reset", "close", "bad-input", "break", "revocation", "node-pause", "node-restart")
 
 
-@pytest.mark.parametrize("ending", mostly_long(ENDINGS, fast=2))
+@pytest.mark.parametrize("ending", mostly_long(ENDINGS, fast=3))
 async def test_ended_calls_leave_no_frozen_garbage(probed: ProbedCluster, ending: str) -> None:
     async with probed.admin() as admin, AsyncExitStack() as cleanup:
         made = await admin.create_tenant(ending)
@@ -103,6 +103,7 @@ async def test_ended_calls_leave_no_frozen_garbage(probed: ProbedCluster, ending
             await asyncio.gather(
                 calls.open_http(), calls.open_grpc(), calls.open_redis(), calls.open_sdk(probed.url),
                 calls.open_sdk(probed.agent.url), calls.open_unfinished(probed.metrics_url),
+                calls.open_scrape(probed.metrics_url),
             )  # fmt: skip
         garbage = await probed.report_and_freeze()
 
@@ -125,6 +126,12 @@ async def test_ended_calls_leave_no_frozen_garbage(probed: ProbedCluster, ending
             case "deletion":
                 await admin.suspend_tenant(ending)
                 await admin.delete_tenant(ending)
+            case "node-pause":
+                probed.kill(1, signal.SIGSTOP)
+                await asyncio.sleep(3)  # The other servers close their links, and begin to dial again.
+                asyncio.get_running_loop().call_later(3, probed.kill, 1, signal.SIGCONT)
+                garbage += await probed.report_and_freeze()
+                await asyncio.to_thread(probed.ready, all_nodes=True)
             case "node-restart":
                 for number in (1, 3):
                     probed.kill(number)
