@@ -48,6 +48,21 @@ async def test_labels_are_escaped_and_process_metrics_are_exported():
     assert samples["process_resident_memory_bytes"].value == pytest.approx(me.memory_info().rss, rel=0.2)
 
 
+async def test_series_that_have_ended_do_not_count_against_the_limit():
+    tenants = iter(range(30))
+    with contextlib.closing(Instruments("test", 10, list)) as instruments:
+        instruments.counter("grants", lambda: iter([Observation(1, {"tenant": next(tenants)})]), "Grants")
+        for tenant in range(30):
+            assert b'holdfast_grants_total{tenant="%d"} 1.0' % tenant in instruments.exposition()
+
+
+async def test_instrument_that_fails_does_not_hide_the_others():
+    with contextlib.closing(Instruments("test", 10, list)) as instruments:
+        instruments.gauge("broken", lambda: 1 / 0, "Broken")
+        instruments.gauge("working", lambda: iter([Observation(2)]), "Working")
+        assert b"holdfast_working 2.0" in instruments.exposition()
+
+
 @pytest.mark.usefixtures("steady_clock")
 async def test_scraper_that_stops_reading_is_disconnected(monkeypatch):
     class Huge:

@@ -1,14 +1,17 @@
 """The metric instruments that all servers share, exported to Prometheus and by OTLP.
 
 Values are read from the server's own data structures at collection time, so operations pay nothing for them.
-OpenTelemetry has no observable histogram, so this module converts :class:`Durations` itself. It also writes the
-Prometheus text format itself, because prometheus-client needs about 11 times the CPU per scrape.
+This module builds OpenTelemetry's data points from them. A ``MeterProvider`` has no observable histogram, and never
+forgets a series, so deleted tenants would fill its memory and its limit. The module also writes the Prometheus text
+format, because prometheus-client needs about 11 times the CPU per scrape.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import logging
+import math
 import os
 import platform
 import resource
@@ -16,23 +19,17 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache, partial
-from itertools import accumulate
+from itertools import accumulate, islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from opentelemetry.metrics import Observation
-from opentelemetry.sdk.metrics import (
-    AlwaysOffExemplarFilter,
-    Exemplar,
-    MeterProvider,
-    ObservableCounter,
-    ObservableGauge,
-)
+from opentelemetry.sdk.metrics import Exemplar
 from opentelemetry.sdk.metrics.export import (
     AggregationTemporality,
+    Gauge,
     Histogram,
     HistogramDataPoint,
-    InMemoryMetricReader,
     Metric,
     MetricsData,
     NumberDataPoint,
@@ -71,6 +68,17 @@ Observe = Callable[[], Observations]
 HistogramSeries = Iterable[tuple[Mapping[str, object], Durations]]
 """The data of a histogram: pairs of labels and durations. All pairs have the same label names."""
 
+log = logging.getLogger("holdfast.telemetry")
+
+
+class _Numbers(NamedTuple):
+    """A counter or a gauge."""
+
+    name: str
+    observe: Observe
+    description: str
+    is_counter: bool
+
 
 def observe_value(value: Callable[[], float]) -> Observe:
     """Return the callback for an instrument that has one value and no labels."""
@@ -96,17 +104,10 @@ class Instruments:
         self.refresh = refresh or (lambda: None)
         self._scope = InstrumentationScope(scope)
         self._started_ns = time.time_ns()
-        self._reader = InMemoryMetricReader(
-            cardinality_limits={ObservableCounter: points_max, ObservableGauge: points_max}
-        )
-        self._provider = MeterProvider(
-            [self._reader], Resource.get_empty(), exemplar_filter=AlwaysOffExemplarFilter(), shutdown_on_exit=False
-        )
-        # OTEL_SDK_DISABLED stops the export. It must not empty the page that Prometheus scrapes.
-        self._provider._disabled = False
+        self._points_max = points_max
         filters = ("trace_based", "always_on", "always_off")
         self._has_exemplars = variables.choice(filters, "METRICS_EXEMPLAR_FILTER") != "always_off"
-        self._meter = self._provider.get_meter(scope)
+        self._numbers: list[_Numbers] = []
         self._histograms: list[tuple[str, Callable[[], HistogramSeries], str]] = []
         self._ages, self._ages_lock = SeriesAges(time.monotonic()), threading.Lock()
         self.truncated: set[str] = set()
@@ -146,12 +147,10 @@ class Instruments:
         )
 
     def counter(self, name: str, observe: Observe, description: str, namespace: str = "holdfast") -> None:
-        self._meter.create_observable_counter(
-            f"{namespace}.{name}", [lambda options: observe()], description=description
-        )
+        self._numbers.append(_Numbers(f"{namespace}.{name}", observe, description, is_counter=True))
 
     def gauge(self, name: str, observe: Observe, description: str, namespace: str = "holdfast") -> None:
-        self._meter.create_observable_gauge(f"{namespace}.{name}", [lambda options: observe()], description=description)
+        self._numbers.append(_Numbers(f"{namespace}.{name}", observe, description, is_counter=False))
 
     def histogram(self, name: str, series: Callable[[], HistogramSeries], description: str) -> None:
         self._histograms.append((f"holdfast.{name}", series, description))
@@ -231,14 +230,23 @@ class Instruments:
         return MetricsData([ResourceMetrics(source, [ScopeMetrics(self._scope, metrics, "")], "")])
 
     def _read_metrics(self) -> Iterator[Metric]:
-        data = self._reader.get_metrics_data()
-        for source in data.resource_metrics if data is not None else ():
-            for scope in source.scope_metrics:
-                yield from scope.metrics
+        for name, observe, description, is_counter in self._numbers:
+            started_ns, now_ns = self._started_ns if is_counter else 0, time.time_ns()
+            try:
+                points = [
+                    NumberDataPoint(dict(each.attributes or {}), started_ns, now_ns, each.value)
+                    for each in islice(observe(), self._points_max)
+                    if math.isfinite(each.value)
+                ]
+            except Exception:  # One instrument must not hide the others.
+                log.exception("cannot read a metric", extra={"metric": name})
+                continue
+            if points:
+                data = Sum(points, AggregationTemporality.CUMULATIVE, True) if is_counter else Gauge(points)
+                yield Metric(name, description, "", data)
 
     def close(self) -> None:
         self.loop_watch.close()
-        self._provider.shutdown()
 
 
 def _read_proc_stat(field: int) -> int:
