@@ -1,4 +1,4 @@
-"""Age a cluster in equal rounds, and measure its processes at rest after each."""
+"""Age a cluster in equal rounds, and measure its processes after each."""
 
 from __future__ import annotations
 
@@ -107,10 +107,21 @@ class _Aging:
 
     def _measure(self, served: dict[str, int]) -> None:
         used = {
-            name: Usage(process.memory_info().rss / MIB, process.num_fds(), process.num_threads())
+            name: Usage(_take_peak_bytes(process) / MIB, process.num_fds(), process.num_threads())
             for name, process in self._processes.items()
         }
         self._results.exports = self._collector.exports
         self._results.rounds.append(Round(time.time(), served, used))
         sizes = ", ".join(f"{name} {each.memory:.1f}/{each.descriptors}/{each.threads}" for name, each in used.items())
         print(f"MiB/descriptors/threads after {sum(served.values()):,} connections: {sizes}", flush=True)
+
+
+def _take_peak_bytes(process: psutil.Process) -> int:
+    """Return the largest resident size since the last call. Other systems than Linux report only the current one."""
+    if not psutil.LINUX:
+        return int(process.memory_info().rss)
+    kib = Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()
+    if not kib:
+        raise psutil.ZombieProcess(process.pid)
+    Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+    return 1024 * int(kib[0])

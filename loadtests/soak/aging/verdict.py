@@ -23,13 +23,13 @@ COUNT_RISE_MAX: Final = 3
 """The allowed rise of descriptors and of threads."""
 REVOKED_DESCRIPTORS: Final = 12
 """The agent's descriptors for the processes whose keys one round revokes. It closes them after their locks expire."""
-CLIENT_MIB: Final = 1.15 * 700 / MIB
+CLIENT_MIB: Final = 1.15 * 1400 / MIB
 """The memory that a node needs for each recent client, from docs/operations/capacity.md."""
 
 
 class Usage(msgspec.Struct):
     memory: float
-    """The resident set size in MiB."""
+    """The largest resident set size of the round, in MiB. At rest, it depends on the last garbage collection."""
     descriptors: int
     threads: int
 
@@ -47,7 +47,7 @@ class Round(msgspec.Struct):
     @property
     def clients(self) -> int:
         """The number of connections that have registered with a group."""
-        return self.served.get("sdk hold", 0) + self.served.get("sdk wait", 0)
+        return sum(self.served.get(use, 0) for use in ("sdk hold", "sdk wait", "grpc hold"))
 
 
 class Results(msgspec.Struct):
