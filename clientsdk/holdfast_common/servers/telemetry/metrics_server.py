@@ -71,6 +71,7 @@ class MetricsServer:
             writer.close()
             return
         self._writers.add(writer)
+        is_closed = False
         try:
             with until_stream_ends():
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -80,12 +81,11 @@ class MetricsServer:
                         writer.write(response)
                     writer.close()
                     await writer.wait_closed()
-                return
-            # The client sent no request or is not reading. A graceful close would keep the response buffered.
-            writer.transport.abort()
+                    is_closed = True
         finally:
             self._writers.remove(writer)
-            writer.close()
+            if not is_closed:
+                writer.transport.abort()  # A graceful close would keep the response of a client that does not read.
 
     async def _respond(self, head: bytes) -> bytes:
         parts = head.split(b"\r\n", 1)[0].split(b" ")

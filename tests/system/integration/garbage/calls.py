@@ -28,6 +28,7 @@ class Calls:
         self._cluster, self._key, self._wait_s, self._cleanup = cluster, key, wait_s, cleanup
         self._tls = ssl.create_default_context(cafile=cluster.authority)
         self.writers: list[asyncio.StreamWriter] = []
+        self._locks: list[holdfast.Lock] = []
         self.waits: list[asyncio.Future[Any]] = []
         cleanup.push_async_callback(self._wait_for_ends)
 
@@ -122,7 +123,7 @@ class Calls:
     async def open_sdk(self, url: str) -> None:
         client = await self._cleanup.enter_async_context(holdfast.connect(url, self._key))
         self.waits.append(asyncio.ensure_future(client.lock("taken").acquire(timeout=self._wait_s)))
-        await client.lock(f"held/{uuid4()}").acquire()
+        self._locks.append(await client.lock(f"held/{uuid4()}").acquire())
         watch: AsyncIterator[object] = client.watch("taken")
         await anext(watch)
         self.waits.append(asyncio.ensure_future(asyncio.wait_for(anext(watch), self._wait_s)))
