@@ -11,6 +11,7 @@ import psutil
 import pytest
 import uvloop
 from opentelemetry.metrics import Observation
+from opentelemetry.sdk.resources import Resource
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast_common.protocol.text.addresses import split_address
@@ -54,6 +55,20 @@ async def test_series_that_have_ended_do_not_count_against_the_limit():
         instruments.counter("grants", lambda: iter([Observation(1, {"tenant": next(tenants)})]), "Grants")
         for tenant in range(30):
             assert b'holdfast_grants_total{tenant="%d"} 1.0' % tenant in instruments.exposition()
+
+
+async def test_new_series_starts_at_the_export_before_it():
+    tenants, starts = [], []
+    with contextlib.closing(Instruments("test", 10, list)) as instruments:
+        instruments.counter("grants", lambda: (Observation(1, {"tenant": each}) for each in tenants), "Grants")
+        for tenant in "abc":
+            tenants.append(tenant)
+            (source,) = instruments.collect(Resource.get_empty()).resource_metrics
+            (grants,) = (each for each in source.scope_metrics[0].metrics if each.name == "holdfast.grants")
+            starts.append([point.start_time_unix_nano for point in grants.data.data_points])
+    first, second, third = starts[-1]
+    assert first < second < third
+    assert starts[:2] == [[first], [first, second]]
 
 
 async def test_instrument_that_fails_does_not_hide_the_others():

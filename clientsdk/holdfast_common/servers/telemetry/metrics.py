@@ -103,7 +103,8 @@ class Instruments:
     ) -> None:
         self.refresh = refresh or (lambda: None)
         self._scope = InstrumentationScope(scope)
-        self._started_ns = time.time_ns()
+        self._started_ns = self._exported_ns = time.time_ns()
+        self._series_starts_ns: dict[tuple[object, ...], int] = {}
         self._points_max = points_max
         filters = ("trace_based", "always_on", "always_off")
         self._has_exemplars = variables.choice(filters, "METRICS_EXEMPLAR_FILTER") != "always_off"
@@ -219,28 +220,37 @@ class Instruments:
 
     def collect(self, source: Resource) -> MetricsData:
         """Return all metrics for an OTLP exporter. Call this in a thread."""
-        metrics = list(self._read_metrics())
+        known, self._series_starts_ns = self._series_starts_ns, {}
+        previous_ns, self._exported_ns = self._exported_ns, time.time_ns()
+
+        def start_ns(name: str, labels: Mapping[str, object]) -> int:
+            """Return the time of the last export that lacked the series."""
+            key = name, *labels.values()
+            self._series_starts_ns[key] = known.get(key, self._started_ns if name in self.truncated else previous_ns)
+            return self._series_starts_ns[key]
+
+        metrics = list(self._read_metrics(start_ns))
         for name, series, description in self._histograms:
             points = [
-                _histogram_point(labels, durations, self._started_ns, self._has_exemplars)
+                _histogram_point(labels, durations, start_ns(name, labels), self._has_exemplars)
                 for labels, durations in series()
             ]
             if points:
                 metrics.append(Metric(name, description, "s", Histogram(points, AggregationTemporality.CUMULATIVE)))
         return MetricsData([ResourceMetrics(source, [ScopeMetrics(self._scope, metrics, "")], "")])
 
-    def _read_metrics(self) -> Iterator[Metric]:
+    def _read_metrics(self, start_ns: Callable[[str, Mapping[str, object]], int] = lambda *_: 0) -> Iterator[Metric]:
         for name, observe, description, is_counter in self._numbers:
-            started_ns, now_ns = self._started_ns if is_counter else 0, time.time_ns()
             try:
-                points = [
-                    NumberDataPoint(dict(each.attributes or {}), started_ns, now_ns, each.value)
-                    for each in islice(observe(), self._points_max)
-                    if math.isfinite(each.value)
-                ]
+                observed = [(each.attributes or {}, each.value) for each in islice(observe(), self._points_max)]
             except Exception:  # One instrument must not hide the others.
                 log.exception("cannot read a metric", extra={"metric": name})
                 continue
+            points = [
+                NumberDataPoint(labels, start_ns(name, labels) if is_counter else 0, time.time_ns(), value)
+                for labels, value in observed
+                if math.isfinite(value)
+            ]
             if points:
                 data = Sum(points, AggregationTemporality.CUMULATIVE, True) if is_counter else Gauge(points)
                 yield Metric(name, description, "", data)

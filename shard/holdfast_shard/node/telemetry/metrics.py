@@ -28,8 +28,8 @@ from .controller_metrics import create_controller_metrics
 from .tenant_metrics import TenantMetrics
 from .tenant_totals import TenantTotals
 
-POINTS_MAX: Final = 10_000
-"""The maximum number of data points per instrument. It is far above the number of groups on a node."""
+POINTS_MAX: Final = 20_000
+"""The maximum number of data points per instrument. It is twice what the labelled tenants can have."""
 DIGEST_BYTES: Final = 6
 """The number of digest bytes that are exported as a metric value. A float can represent this many bytes exactly."""
 
