@@ -40,7 +40,10 @@ async def race(
             for task in [task for task in running if task.done()]:
                 running.remove(task)
                 if not (isinstance(task.exception(), OSError | Unavailable) and (running or waiting)):
-                    return task.result()
+                    try:
+                        return task.result()
+                    finally:
+                        del task  # Its error's traceback refers to this frame.
     finally:
         for task in running:
             task.cancel()

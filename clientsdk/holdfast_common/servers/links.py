@@ -135,7 +135,7 @@ async def resolve_all(
         try:
             resolved += await resolve(address, timeout_s)
         except OSError as error:
-            errors[address] = error
+            errors[address] = error.with_traceback(None)  # The traceback refers to this dict.
     return list(dict.fromkeys(resolved)), errors
 
 

@@ -155,7 +155,7 @@ class Recorders:
         try:
             return await self._query(encode(query), result)
         finally:
-            self._queries[query.caller] -= 1
+            self._queries -= Counter([query.caller])  # This also removes a count of 0.
 
     async def _query(self, body: bytes, result: type[T]) -> T:
         if not any(welcome.keeps_history for welcome in self._nodes.welcomes.values()):

@@ -137,7 +137,8 @@ class Recorder:
         """Run a query within its deadline, and charge its caller for the CPU time."""
         burst_s, limit_s = (BACKLOG_BURST_S, BACKLOG_BURST_S) if is_late else (TENANT_BURST_S, HISTORY_QUERY_S)
         now_s, started_s = time.monotonic(), time.process_time()
-        paid_until_s = max(self._paid_until_s.get(query.caller, now_s), now_s)
+        self._paid_until_s = {caller: until_s for caller, until_s in self._paid_until_s.items() if until_s > now_s}
+        paid_until_s = self._paid_until_s.get(query.caller, now_s)
         if paid_until_s - now_s > burst_s / TENANT_SHARE:
             return failure(Failure.THROTTLED, "this tenant's queries of the history take too much time: send fewer")
         try:

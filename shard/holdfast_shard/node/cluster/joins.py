@@ -244,7 +244,13 @@ class JoinServer:
                     if is_final_refusal(error):
                         raise
         finally:
-            for task in attempts:
-                task.cancel()
-            await asyncio.gather(*attempts, return_exceptions=True)
+            await _cancel_all(attempts)
         raise Unavailable(f"node {members.record.node} cannot reach a leader of the meta group")
+
+
+async def _cancel_all(tasks: list[asyncio.Task[bytes]]) -> None:
+    """End the tasks and empty the list, to which the tracebacks of their errors refer."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    tasks.clear()
