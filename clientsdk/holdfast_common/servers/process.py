@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from holdfast_common.protocol.limits import CONNECTIONS_MAX
 
-from ._heap import heap_size
 from .connections import RESERVE_DIVISOR
+from .heap import heap_size
 
 THRESHOLDS: Final = (5_000, 5, 2_000)
 """The garbage collector's thresholds, chosen to keep its pauses short.

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from holdfast_common.servers._heap import HeapSize
+from holdfast_common.servers.heap import HeapSize
 
 PROGRAM = """
 import asyncio

@@ -1,4 +1,4 @@
-"""Measures the memory in use. The resident size would not do, because it rarely falls when objects are freed."""
+"""Measures and tunes the heap. The resident size is no measure, because it rarely falls when objects are freed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 EMPTY_SERVER_CONNECTIONS: Final = 1_000
 """The number of connections that take about as much memory as a server without any."""
+_M_ARENA_MAX: Final = -8
 
 
 class HeapSize(NamedTuple):
@@ -42,6 +43,16 @@ if _mallinfo2 is not None:
 def heap_size() -> HeapSize:
     info = _MallocInfo() if _mallinfo2 is None else _mallinfo2()
     return HeapSize(sys.getallocatedblocks(), info.uordblks + info.hblkhd, _count_open_files())
+
+
+def share_heap_between_threads() -> None:
+    """Let all later threads use the main arena of glibc's allocator.
+
+    Otherwise each of several arenas keeps the memory of the largest scrape or export that has ever run in it. Threads
+    that mostly hold the interpreter's lock gain no speed from their own arenas.
+    """
+    if _mallinfo2 is not None:
+        ctypes.PyDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def _count_open_files() -> int:
