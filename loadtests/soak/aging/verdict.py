@@ -23,6 +23,10 @@ COUNT_RISE_MAX: Final = 3
 """The allowed rise of descriptors and of threads."""
 REVOKED_DESCRIPTORS: Final = 12
 """The agent's descriptors for the processes whose keys one round revokes. It closes them after their locks expire."""
+REVOKED_S: Final = 120
+"""The time until then: the TTL, and a minute."""
+RECORDER_CACHE_MIB: Final = 8
+"""The limit of SQLite's cache, which fills with the history's age and not with the number of connections."""
 CLIENT_MIB: Final = 1.15 * 1400 / MIB
 """The memory that a node needs for each recent client, from docs/operations/capacity.md."""
 
@@ -104,7 +108,12 @@ def rises(rounds: Sequence[Round]) -> Iterator[Rise]:
     # A node keeps the memory of its peak.
     recent = [_recent_clients(rounds, each.ended_s) for each in rounds]
     new_clients = max(recent) - max(recent[: len(rounds) - len(half) + 1])
-    bounded = {("node", "memory"): new_clients * CLIENT_MIB, ("agent", "descriptors"): REVOKED_DESCRIPTORS}
+    revoking_rounds = sum(each.ended_s > half[-1].ended_s - REVOKED_S for each in half)
+    bounded = {
+        ("node", "memory"): new_clients * CLIENT_MIB,
+        ("recorder", "memory"): RECORDER_CACHE_MIB,
+        ("agent", "descriptors"): revoking_rounds * REVOKED_DESCRIPTORS,
+    }
     for process in half[0].used:
         for resource in Usage.__struct_fields__:
             values = [getattr(each.used[process], resource) for each in half]
