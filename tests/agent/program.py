@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 
 import pytest
+from msgspec.msgpack import decode
 
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
@@ -12,6 +13,7 @@ from holdfast.core.agent.refusals import error_of
 from holdfast.core.call import Call
 from holdfast_agent.core import Agent
 from holdfast_agent.key_client import Upstream
+from holdfast_agent.saved import SavedKey, SavedProcess
 from holdfast_common.protocol.agent import AgentMsg, Claim, decode_claim, decode_lock_refusal, decode_lost
 from holdfast_common.protocol.frames import Kind, encode
 from holdfast_common.protocol.messages import Msg, Welcome
@@ -120,6 +122,21 @@ class Program:
     def start_agent(self, instance):
         self.agent, self.upstream = Agent(instance), Upstream(self.world.peer().core)
         self.agent.attend_sender_for = lambda socket: socket.attend
+
+    def reload_agent(self):
+        """Resume the agent from its saved state. The process keeps its connections."""
+        before = self.agent.processes["program"]
+        key, saved = encode(self.upstream.save("", None)), encode(before.save())
+        (peer,) = (each for each in self.world.peers if each.core is self.upstream.core)
+        peer.cut()
+        self.world.peers.remove(peer)
+        self.start_agent(self.agent.instance)
+        self.upstream.resume(decode(key, type=SavedKey))
+        after = self.agent.process("program", self.upstream, end_is_seen=True)
+        after.resume(decode(saved, type=SavedProcess), [*before.outlets])
+        for socket in before.outlets:
+            socket.agent, socket.process = self.agent, after
+        after.on_upstream_ready()
 
     def end_agent(self):
         for process in self.agent.processes.values():

@@ -169,9 +169,12 @@ def test_lock_that_only_expires_costs_one_write(program, ttl_ms, listens):
     assert not {Kind.SETTLE, Kind.RELEASE} & set(program.world.kinds())
 
 
-def test_lock_is_handed_over_if_the_agent_notices_its_expiry_first(program):
+@pytest.mark.parametrize("reloads", [False, True])
+def test_lock_is_handed_over_if_the_agent_notices_its_expiry_first(program, reloads):
     hold = renewed(program)
     program.pass_time(2 * TTL_MS, is_stopped=True)
+    if reloads:
+        program.reload_agent()
     program.pass_time(TTL_MS)
     assert program.is_held(hold)
     program.release_elsewhere(hold)

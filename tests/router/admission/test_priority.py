@@ -106,6 +106,12 @@ def test_flood_is_slowed_to_budget_rate_without_delaying_holder(router: Router, 
     assert not flooder.refused
 
 
+def test_keepalives_of_all_locks_in_one_tick_are_neither_refused_nor_delayed(router: Router) -> None:
+    holders = [Sender(router, range(first, first + 10), 10_000, every_s=3.3) for first in range(1, FREE.held, 10)]
+    router.run(14, *holders)
+    assert {(holder.applied, holder.refused, holder.longest_wait_s) for holder in holders} == {(50, 0, 0)}
+
+
 def test_refunds_for_successful_operations_are_capped_by_the_quotas_of_the_tenant(router: Router) -> None:
     flooder = Sender(router, [NO_LEASE] * 500, ENDED)
     router.run(10, flooder)
