@@ -51,6 +51,7 @@ def leave(lock: object, grant: GrantRecord[Any], outer: Block | None) -> None:
     """Record the end of a block, unless another context has entered it."""
     blocks, key = {**_blocks.get()}, ref(lock)
     if (block := blocks.pop(key, None)) is not None and block.grant_ref() is grant:
+        block.keeps_grant = True  # An acquire that the block has started may still succeed.
         _blocks.set(blocks if outer is None else {**blocks, key: outer})
 
 
@@ -60,7 +61,7 @@ def start_acquire(lock: Any) -> None:
         return
     grant, ownership = block.grant(lock._grant), lock._ownership
     runs_block = grant.in_block and ownership.is_own(grant, ownership.caller())
-    keeps_grant = runs_block and grant.is_valid  # The acquire can only be for a further grant, in another task.
+    keeps_grant = runs_block and grant.is_valid  # The acquire is for a further grant, unless the block releases first.
     if not (keeps_grant or (runs_block and grant.phase is RELEASED and not grant.hold.reason)):
         block = copy(block)
         _blocks.set({**_blocks.get(), ref(lock): block})
@@ -68,5 +69,6 @@ def start_acquire(lock: Any) -> None:
 
 
 def finish_acquire(lock: object, grant: GrantRecord[Any]) -> None:
-    if (block := find(lock)) is not None and not block.keeps_grant:
+    block = find(lock)
+    if block is not None and (not block.keeps_grant or (grant.holder.block is block and not block.hold.reason)):
         block.grant_ref, block.hold = ref(grant), grant.hold

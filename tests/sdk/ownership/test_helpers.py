@@ -93,3 +93,24 @@ async def test_block_keeps_its_token_while_it_acquires_the_next_permit(holdfast_
         await asyncio.sleep(1)
         assert slots.token == await asyncio.create_task(read(slots)) == token < acquire.result().token
     await acquire.result().release()
+
+
+async def test_helper_gets_no_token_of_an_acquire_that_outlives_the_block(holdfast_sim):
+    lock = (await holdfast.connect()).lock("a")
+    async with lock:
+        context = copy_context()
+        await lock.release()
+        acquire = asyncio.create_task(lock.acquire())
+    await acquire
+    with pytest.raises(NotHeld):
+        in_thread(context.run, token_of, lock)
+    await lock.release()
+
+
+async def test_helper_follows_an_acquire_that_was_called_before_the_release(holdfast_sim):
+    lock = (await holdfast.connect()).lock("a")
+    async with lock:
+        acquire = lock.acquire()
+        await lock.release()
+        await acquire
+        assert await asyncio.create_task(read(lock)) == lock.token
