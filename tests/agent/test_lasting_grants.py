@@ -160,10 +160,14 @@ def test_release_is_given_up_when_the_lease_has_expired_without_an_agent(program
 
 @pytest.mark.parametrize("ttl_ms", [TTL_MS, 61_000])
 @pytest.mark.parametrize("listens", [False, True])
-def test_lock_that_only_expires_costs_one_write(program, ttl_ms, listens):
+@pytest.mark.parametrize("reloads", [False, True])
+def test_lock_that_only_expires_costs_one_write(program, ttl_ms, listens, reloads):
     program.core.watches_losses = listens
     hold = AgentHold(program.core, NAME, ttl_ms, 0, None, None, False)
     hold.acquire(Promise(), program)
+    if reloads:
+        program.pass_time(TICK_MS)
+        program.reload_agent()
     program.pass_time(ttl_ms + 2_000)
     assert not program.is_held(hold)
     assert not {Kind.SETTLE, Kind.RELEASE} & set(program.world.kinds())
