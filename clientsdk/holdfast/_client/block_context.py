@@ -37,13 +37,13 @@ def find(lock: object) -> Block | None:
     return blocks.get(ref(lock)) if (blocks := _blocks.get()) else None
 
 
-def enter(lock: object, grant: GrantRecord[Any]) -> Block | None:
-    """Record the start of a block, and return the block that it hides."""
+def enter(lock: object, handle: object, grant: GrantRecord[Any]) -> Block | None:
+    """Record the start of a block, whose ``as`` target is ``handle``, and return the block that it hides."""
     blocks, key = _blocks.get(), ref(lock)
-    if blocks and not len(blocks) % _SWEEP_INTERVAL:  # Each task of an endless chain may start the next in a block.
+    if len(blocks) % _SWEEP_INTERVAL >= _SWEEP_INTERVAL - 2:  # Each task of an endless chain may add two entries.
         blocks = {each: block for each, block in blocks.items() if each() is not None}
     block = grant.holder.block = Block(grant)
-    _blocks.set({**blocks, key: block})
+    _blocks.set({**blocks, key: block, ref(handle): block})
     return blocks.get(key)
 
 
@@ -52,6 +52,7 @@ def leave(lock: object, grant: GrantRecord[Any], outer: Block | None) -> None:
     blocks, key = {**_blocks.get()}, ref(lock)
     if (block := blocks.pop(key, None)) is not None and block.grant_ref() is grant:
         block.keeps_grant = True  # An acquire that the block has started may still succeed.
+        blocks = blocks and {each: other for each, other in blocks.items() if other is not block}
         _blocks.set(blocks if outer is None else {**blocks, key: outer})
 
 
@@ -63,8 +64,8 @@ def start_acquire(lock: Any) -> None:
     runs_block = grant.in_block and ownership.is_own(grant, ownership.caller())
     keeps_grant = runs_block and grant.is_valid  # The acquire is for a further grant, unless the block releases first.
     if not (keeps_grant or (runs_block and grant.phase is RELEASED and not grant.hold.reason)):
-        block = copy(block)
-        _blocks.set({**_blocks.get(), ref(lock): block})
+        shared, block = block, copy(block)
+        _blocks.set({key: block if each is shared else each for key, each in _blocks.get().items()})
     block.keeps_grant = keeps_grant
 
 
