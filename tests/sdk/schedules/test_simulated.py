@@ -20,7 +20,7 @@ def check(search: Search, seeds: range) -> None:
     [
         ("threads", range(35)),
         ("tasks", range(80)),
-        pytest.param("tasks", [17003518], id="helper reads a copy that the next block reuses"),
+        ("tasks", range(17003518, 17003519)),  # A helper reads a copy that the next block reuses.
         pytest.param("threads", range(300), marks=pytest.mark.long),
         pytest.param("tasks", range(100, 400), marks=pytest.mark.long),
     ],
