@@ -66,7 +66,7 @@ class Layout(NamedTuple):
         return self.machines * self.routers // self.pools
 
 
-DEPLOYED = Layout(cases.DEPLOYED.nodes, 1, 1, 1, cases.DEPLOYED.groups)
+DEPLOYED = Layout(cases.DEPLOYED.nodes, 1, 1, 1, groups=15)
 
 
 class Links(NamedTuple):

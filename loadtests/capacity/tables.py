@@ -138,7 +138,7 @@ def evidence_text(results: Results) -> str:
     for table in results.benchmarks[STEADY].tables[1:]:
         loads += zip(*(map(int, table.numbers(each)) for each in ("operations/s", "at once")), strict=True)
     (highest, at_once), single = max(loads), max(rate for rate, at_once in loads if at_once == 1)
-    deployed = max(row.case.operations_per_s for row in rows if (row.groups, row.case.at_once) == (DEPLOYED.groups, 1))
+    groups, spread = max((row.groups, row.case.operations_per_s) for row in rows if row.case.at_once == 1)
     [check] = results.benchmarks[CHECK].tables
     errors = " and ".join(row[check.columns.index("error")] for row in check.rows)
     failed = [
@@ -146,7 +146,7 @@ def evidence_text(results: Results) -> str:
     ]
     return (
         f"**The highest steady load that was really run is {highest:,} operations per second**, in calls of {at_once} "
-        f"to one group.\nWith single calls it is {single:,}, and {deployed:,} with Deploy's groups. The model misses "
+        f"to one group.\nWith single calls it is {single:,}, and {spread:,} with {groups} groups. The model misses "
         f"the servers' CPU time\nby {_fit_errors(results)} on the loads that it was fitted to, and by {errors} on "
         f"other clusters.{''.join(failed)}"
     )

@@ -11,7 +11,7 @@ from holdfast.cluster import Shape
 
 ROUTERS = 3
 ONE_GROUP, DEPLOYED = Shape(groups=1), Shape(groups=9)
-"""The measured clusters. One group separates a leader's cost from a follower's. The other is that of Deploy."""
+"""The measured clusters. One group separates a leader's cost from a follower's. The other has Deploy's machines."""
 
 
 class Interface(enum.StrEnum):
