@@ -118,25 +118,31 @@ def million_table(results: Results) -> str:
     agent_us = dict(zip((row[0] for row in agent.rows), agent.numbers("CPU µs: agent"), strict=True))
     planner = planner_of(results)._replace(plan=ONE_POOL)
     loads = (
-        ("single calls", planner, MILLION),
-        ("agents with new names", planner._replace(plan=POOLS, clients=AGENTS), MILLION),
-        ("the fleet, partly local", planner, MILLION * sent / 100),
+        ("SDKs, one call at a time", planner, MILLION),
+        ("agents, each lock used once", planner._replace(plan=POOLS, clients=AGENTS), MILLION),
+        ("agents and caches, locks reused", planner, MILLION * sent / 100),
     )
-    columns = {each: each for each in LAYOUT_COLUMNS} | {"operations/s": "sent to the groups per second"}
+    columns = {each: each for each in LAYOUT_COLUMNS[:6]} | {"operations/s": "replicated operations/s"}
     return (
-        f"{_with_commands(loads, '1,000,000 operations/s of', columns)}\n\n"
-        f"**The fleet's million adds up local and replicated operations.** Caches served {cached:.0f} % of the "
-        f"measured ones, and agents {local:.0f} %.\nOn the clients' machines, the agents need at least "
-        f"{agent_us['new names']:.0f} cores in all for the new names, and {agent_us['fleet mix']:.0f} for the fleet."
+        f"{_with_commands(loads, 'clients', columns)}\n\n"
+        f"**The last row's million includes operations that never reach the cluster.** Caches served "
+        f"{cached:.0f} % of the measured ones, and agents {local:.0f} %.\n"
+        "The agents run on the clients' machines. Together they need at least "
+        f"{agent_us['new names']:.0f} cores for the second row, and {agent_us['fleet mix']:.0f} for the third."
     )
+
+
+def steady_loads(results: Results) -> list[tuple[int, int]]:
+    """Return the operations per second and per call of each steady load that was run."""
+    loads = [(row.case.operations_per_s, row.case.at_once) for row in measured_of(results)]
+    for table in results.benchmarks[STEADY].tables[1:]:
+        loads += zip(*(map(int, table.numbers(each)) for each in ("operations/s", "at once")), strict=True)
+    return loads
 
 
 def evidence_text(results: Results) -> str:
     """Return the highest steady loads that were run, and the errors of the model."""
-    rows = measured_of(results)
-    loads = [(row.case.operations_per_s, row.case.at_once) for row in rows]
-    for table in results.benchmarks[STEADY].tables[1:]:
-        loads += zip(*(map(int, table.numbers(each)) for each in ("operations/s", "at once")), strict=True)
+    rows, loads = measured_of(results), steady_loads(results)
     (highest, at_once), single = max(loads), max(rate for rate, at_once in loads if at_once == 1)
     groups, spread = max((row.groups, row.case.operations_per_s) for row in rows if row.case.at_once == 1)
     [check] = results.benchmarks[CHECK].tables

@@ -109,6 +109,34 @@ def speed_text(results: Results) -> str:
     return f"{shown}\n\n{caption(results, 'interfaces', f'Medians of {conditions[HEADLINE_SAMPLES]}')}"
 
 
+def answers_text(results: Results) -> str:
+    """Return the README's figures of a failover, the Python SDK and a million operations."""
+    failures, cycles = (
+        results.benchmarks["compare"].table("Leader failure"),
+        results.benchmarks["bench"].table("Cycles"),
+    )
+    gaps_ms = zip(failures.rows, failures.numbers("to one client: median ms"), strict=True)
+    gaps = {(service.partition(",")[0], fault): f"{ms / 1000:.2g} s" for (service, _, fault, *_), ms in gaps_ms}
+    rates = {row[0]: rounded(row[cycles.columns.index("cycles/s")]) for row in cycles.rows}
+    planner = capacity.planner_of(results)._replace(plan=capacity.ONE_POOL)
+    layout, clusters = planner.smallest(capacity.MILLION)
+    batched, batched_clusters = planner._replace(plan=capacity.POOLS, clients=capacity.AGENTS).smallest(
+        capacity.MILLION
+    )
+    return (
+        f"- **A failover** takes {gaps[HOLDFAST, 'kill -9']} if the leader's process dies, and "
+        f"{gaps[HOLDFAST, 'SIGSTOP']} if it falls silent. "
+        f"etcd takes {gaps['etcd', 'kill -9']} and {gaps['etcd', 'SIGSTOP']}.\n"
+        f"- **The Python SDK**, in a separate run, did {rates['1']} cycles/s with one task, and {rates['64']} with 64 "
+        "tasks that share a connection.\n"
+        f"- **A million operations a second** take {clusters * layout.machines} machines with {planner.plan.cores} "
+        f"cores in {clusters} clusters, or {batched_clusters * batched.machines} machines if agents batch many "
+        "tenants' calls.\n"
+        "  This is [extrapolated](docs/operations/capacity.md#a-million-operations-a-second) from two cores, where the "
+        f"highest steady load was {max(capacity.steady_loads(results))[0]:,} a second."
+    )
+
+
 def caption(results: Results, name: str, subject: str) -> str:
     failed = " **This run failed one of the benchmark's checks.**" if results.benchmarks[name].exit_code else ""
     return f"*{subject}. {results.label(name)}*{failed}"
@@ -138,6 +166,7 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
     "speed": (["interfaces"], speed_text),
+    "answers": (["compare", "bench", STEADY, LINKS], answers_text),
     "growth": planned(capacity.growth_table),
     "evidence": ([STEADY, CHECK], capacity.evidence_text),
     "million": extrapolated(capacity.million_table, capacity.FLEET, capacity.AGENT),

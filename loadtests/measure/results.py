@@ -94,7 +94,8 @@ class Results(msgspec.Struct):
 
     def label(self, *names: str) -> str:
         """Return the release and the machine of these benchmarks."""
-        return " ".join(dict.fromkeys(self.setup_of(name).label for name in names))
+        *others, last = {setup.label: setup for setup in map(self.setup_of, names)}.values()
+        return " ".join([*(each.label.replace(f", {last.processor}", "") for each in others), last.label])
 
     def continued_with(self, setup: Setup) -> Results:
         """Return these results in a file with another setup. Each keeps the setup that it ran with."""
