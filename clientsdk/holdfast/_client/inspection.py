@@ -15,7 +15,8 @@ from holdfast._util.arguments import integer_of, prefix_of, token_of
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import fail
 from holdfast.errors import InvalidArgument, Unavailable
-from holdfast_common.protocol.frames import Kind, LockPage, LockView, Options, SessionPage, Status
+from holdfast_common.protocol.batches import page_options
+from holdfast_common.protocol.frames import Kind, LockPage, LockView, SessionPage, Status
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.names import check_name
 from holdfast_common.protocol.security.lockid import LockID, parse_lock_id
@@ -81,7 +82,7 @@ async def pages(
     for group in transport.core.known_groups() if kind == Kind.SESSIONS else transport.core.all_groups():
         cursor = ""
         while True:
-            status, _, detail = await transport.ask(kind, prefix, 0, Options(cursor=cursor, limit=size), group)
+            status, _, detail = await transport.ask(kind, prefix, 0, page_options(size, cursor), group)
             if status != Status.OK:
                 raise refusal(status, detail, prefix, None)
             listing = msgspec.convert(detail, page_type)

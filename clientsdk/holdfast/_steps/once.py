@@ -13,7 +13,8 @@ import msgspec
 from holdfast.core.finish import Record, mark_ttl_ms
 from holdfast.errors import Conflict, LockTimeout, NotDue
 from holdfast_common.protocol._recipes import RunOutcome
-from holdfast_common.protocol.frames import Kind, LockView, MarkKind, Options, Status
+from holdfast_common.protocol.batches import window_options
+from holdfast_common.protocol.frames import Kind, LockView, MarkKind, Status
 
 from .base import Acquirer, WaitLimit
 from .parallel import request_each
@@ -114,6 +115,6 @@ class JobStart:
         """
         [(status, last_ms, _)] = await request_each(
             acquirer.transport, Kind.MARK, [acquirer.name], token=window_ms, lease=int(MarkKind.WINDOW),
-            ttl_ms=self._window_record.ttl_ms, options=Options(limit=self._windows.period_ms), wait_ms=wait_ms,
+            ttl_ms=self._window_record.ttl_ms, options=window_options(self._windows.period_ms), wait_ms=wait_ms,
         )  # fmt: skip
         return None if status == Status.OK else last_ms

@@ -1,4 +1,4 @@
-"""Builders of batches, and accessors for the columns whose meaning depends on the kind of operation.
+"""Builders of batches, and accessors for the columns and options whose meaning depends on the kind of operation.
 
 These layouts are stored in logs and shared with other releases, so they must not change. Code that runs for every
 acquire uses the columns directly, to save a call.
@@ -114,7 +114,7 @@ def audit_query_of(batch: OperationBatch) -> AuditQuery:
     """Return the arguments of an AUDIT, which is alone in its batch."""
     options = batch.options.get(0) or Options()
     return AuditQuery(
-        tenant=batch.leases[0], cursor=batch.tokens[0], limit=options.limit, encoded_filter=options.change
+        tenant=batch.leases[0], cursor=batch.tokens[0], limit=page_size_of(options), encoded_filter=options.change
     )
 
 
@@ -128,6 +128,26 @@ def command_of(options: Options) -> bytes:
     return options.change
 
 
+def poll_options(count: int) -> Options:
+    """Build the options of a POLLED."""
+    return Options(limit=count)
+
+
+def poll_count_of(options: Options) -> int:
+    """Return the number of refused attempts to create a Redis key that a POLLED reports."""
+    return options.limit
+
+
+def seen_ttl_options(seen_ttl_ms: int, base: Options) -> Options:
+    """Build the options of an UPDATE whose new TTL counts from an earlier read, and that otherwise equal ``base``."""
+    return replace(base, limit=seen_ttl_ms)
+
+
+def seen_ttl_ms_of(options: Options) -> int:
+    """Return the remaining TTL that the sender of an UPDATE has read, or 0 if the new TTL counts from now."""
+    return options.limit
+
+
 # Operations of clients.
 
 
@@ -139,6 +159,36 @@ def process_options(process: bytes, base: Options | None = None) -> Options:
 def process_of(options: Options) -> bytes:
     """Return the packed ``ProcessInfo`` from :func:`process_options`, which may be empty."""
     return options.change
+
+
+def registration_options(nonce: bytes, chosen_ms: int, process: bytes) -> Options:
+    """Build the options at ``REGISTRATION_INDEX``, with which a client registers the number that it has chosen."""
+    return Options(request=nonce, limit=chosen_ms, change=process)
+
+
+def chosen_ms_of(registration: Options) -> int:
+    """Return the Unix time at which the client chose its number."""
+    return registration.limit
+
+
+def window_options(period_ms: int) -> Options:
+    """Build the options of the MARK that starts a job's window."""
+    return Options(limit=period_ms)
+
+
+def period_ms_of(options: Options) -> int:
+    """Return the longest expected time between two starts of a job, or 0 if its MARK gives none."""
+    return options.limit
+
+
+def page_options(size: int, cursor: str = "") -> Options:
+    """Build the options of a read that returns at most ``size`` rows."""
+    return Options(cursor=cursor, limit=size)
+
+
+def page_size_of(options: Options) -> int:
+    """Return the number of rows that a read requests, or 0 if it leaves that to the group."""
+    return options.limit
 
 
 def ranking_options(ranking: Ranking, *, cursor: str, limit: int) -> Options:

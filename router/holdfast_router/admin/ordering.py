@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from holdfast_common.protocol.batches import ranking_options
+from holdfast_common.protocol.batches import page_options, ranking_options
 from holdfast_common.protocol.errors import InvalidArgument
 from holdfast_common.protocol.frames import LockView, Options, RankedPage, Ranking, SessionPage, SessionView
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
@@ -110,7 +110,7 @@ async def ordered_sessions(
     groups: list[int], read: Read[SessionPage], cursor: str, limit: int
 ) -> tuple[list[tuple[int, SessionView]], str, list[int]]:
     """Return the (group, part) pairs of a page of sessions, the next cursor, and the groups that could not be read."""
-    pages = await _read_groups(groups, lambda group: read(group, Options(cursor=cursor, limit=limit)))
+    pages = await _read_groups(groups, lambda group: read(group, page_options(limit, cursor)))
     missing = [group for group in groups if group not in pages]
     merged = merge(*([(group, view) for view in page.sessions] for group, page in pages.items()), key=_session_id)
     has_more = any(page.cursor for page in pages.values())

@@ -9,8 +9,9 @@ from typing import Final, TypeVar
 from msgspec import Struct, field
 
 from holdfast_common.protocol._recipes import ONLY_TROUBLED, JobPage, JobView, QueuePage, QueueView, RunOutcome
+from holdfast_common.protocol.batches import page_options
 from holdfast_common.protocol.errors import HoldfastError, InvalidArgument
-from holdfast_common.protocol.frames import Kind, Options
+from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
 from holdfast_common.protocol.messages import GroupRole
 
@@ -92,7 +93,7 @@ class RecipeReader:
                 answers = await self._internal.ask(
                     group, tenant, Kind.JOBS, wait_s=READ_TIMEOUT_S, name=prefix,
                     token=ONLY_TROUBLED if only_troubled else 0,
-                    options=Options(cursor=cursor, limit=max(limit + 1 - len(found), 1)), charged=charged,
+                    options=page_options(max(limit + 1 - len(found), 1), cursor), charged=charged,
                 )  # fmt: skip
                 page = detail_of(answers, JobPage)
                 found += page.jobs
@@ -115,7 +116,7 @@ class RecipeReader:
         async def read(group: int) -> QueuePage:
             answers = await self._internal.ask(
                 group, tenant, Kind.QUEUES, wait_s=READ_TIMEOUT_S, name=prefix,
-                options=Options(cursor=after, limit=limit + 1), charged=charged,
+                options=page_options(limit + 1, after), charged=charged,
             )  # fmt: skip
             return detail_of(answers, QueuePage)
 

@@ -14,7 +14,8 @@ from typing import Final
 
 from holdfast.core.client import ClientCore
 from holdfast.errors import HoldfastError
-from holdfast_common.protocol.frames import Kind, Options
+from holdfast_common.protocol.batches import poll_options
+from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.levels import REPORTING_LEVEL
 
 from .local_transport import ask
@@ -84,4 +85,4 @@ class Polls:
 async def _report(core: ClientCore, name: str, count: int) -> None:
     """Have the group count refused polls. The core repeats the write until its timeout, and then they are lost."""
     with suppress(HoldfastError):
-        await ask(core, Kind.POLLED, name, options=Options(limit=count))
+        await ask(core, Kind.POLLED, name, options=poll_options(count))

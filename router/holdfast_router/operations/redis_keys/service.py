@@ -16,6 +16,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, NotHeld, OutcomeUnknown, Overloaded, Unavailable
+from holdfast_common.protocol.batches import page_options, page_size_of
 from holdfast_common.protocol.errors import Throttled
 from holdfast_common.protocol.frames import Kind, LockPage, LockView, Options, Status
 from holdfast_common.protocol.limits import KEY_TTL_MS_MAX, LIST_PAGE_MAX, SLOTS
@@ -412,7 +413,7 @@ async def _list_slots(
 ) -> tuple[int, list[LockView]]:
     """List a group's locks from ``slot`` to at least the end of that slot. Also return the first incomplete slot."""
     views: list[LockView] = []
-    options = Options(cursor=f"{slot}:", limit=min(count, LIST_PAGE_MAX))
+    options = page_options(min(count, LIST_PAGE_MAX), f"{slot}:")
     while True:
         answer = await ask(core, Kind.LIST, prefix, 0, options, group=group)
         if answer.status != Status.OK:
@@ -422,4 +423,4 @@ async def _list_slots(
         end_slot = int(page.cursor.partition(":")[0]) if page.cursor else SLOTS
         if end_slot > slot:
             return end_slot, views
-        options = Options(cursor=page.cursor, limit=min(2 * options.limit, LIST_PAGE_MAX))
+        options = page_options(min(2 * page_size_of(options), LIST_PAGE_MAX), page.cursor)

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from holdfast_common.protocol._recipes import ONLY_TROUBLED
-from holdfast_common.protocol.batches import ranking_of
+from holdfast_common.protocol.batches import page_size_of, ranking_of
 from holdfast_common.protocol.frames import (
     FIRST_HOLDER_ONLY,
     PROCESS_SEPARATOR,
@@ -463,7 +463,8 @@ def _contention_sort_key(item: tuple[tuple[int, str], Contention]) -> tuple[int,
 
 
 def _page_size(options: Options) -> int:
-    return options.limit if 0 < options.limit <= LIST_PAGE_MAX else LIST_PAGE_MAX
+    size = page_size_of(options)
+    return size if 0 < size <= LIST_PAGE_MAX else LIST_PAGE_MAX
 
 
 def _revocation_and_deadline(hold: Hold) -> tuple[int, int]:

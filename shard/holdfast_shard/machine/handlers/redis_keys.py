@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from holdfast_common.protocol.batches import seen_ttl_ms_of
 from holdfast_common.protocol.frames import Options, Reason, Status
 from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, REPORTING_LEVEL
 from holdfast_common.protocol.limits import (
@@ -128,7 +129,7 @@ class RedisKeys:
         refusal = self._check_quota(tenant, held_units(options.metadata) - held_units(key.metadata))
         if refusal is not None:
             return refusal
-        return self._change(key, self._next_deadline(key, ttl, seen_ttl=options.limit), options)
+        return self._change(key, self._next_deadline(key, ttl, seen_ttl=seen_ttl_ms_of(options)), options)
 
     def count_polls(self, tenant: Tenant, slot: int, name: str, count: int) -> Answer:
         """Count ``count`` polls as if each had been a CREATE that found the name taken."""
