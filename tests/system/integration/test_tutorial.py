@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.integration.examples import assert_shape
+
 pytestmark = pytest.mark.long
 PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "tutorial.md").read_text()
 
@@ -33,15 +35,18 @@ def run(settings, tmp_path):
 def test_lock_command_prints_the_token_of_the_holder(run):
     status, lock = blocks("sh")
     run("sh", "-c", status)
-    first_line, _, holder = run("sh", "-c", lock).partition("\n")
+    output = run("sh", "-c", lock)
+    assert_shape(blocks("text")[0], output)
+    first_line, _, holder = output.partition("\n")
     assert first_line.removeprefix("I have token ") in holder
 
 
 def test_workers_take_turns(run):
     output = run(sys.executable, "-c", blocks("python")[0])
     assert re.fullmatch(r"(worker (\d) starts\nworker \2 ends\n){2}", output)
+    assert_shape(blocks("text")[1], output)
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["unfenced", "fenced"])
 def test_late_write_has_the_result_that_the_page_shows(run, number):
-    assert run(sys.executable, "-c", blocks("python")[number + 1]) == blocks("text")[number]
+    assert run(sys.executable, "-c", blocks("python")[number + 1]) == blocks("text")[number + 2]
