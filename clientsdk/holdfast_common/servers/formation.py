@@ -100,7 +100,10 @@ def read_formation(path: Path) -> FormationFile:
 
 
 def unreadable_error(path: str, reason: str) -> FormationError:
-    return FormationError(f"cannot read {path}: {reason}; form a cluster first (holdfast node form)")
+    return FormationError(
+        f"cannot read {path}: {reason}; check the path and its permissions or, if you have no cluster yet, "
+        "form a cluster first (holdfast node form)"
+    )
 
 
 def decode_formation(raw: bytes, path: str, kind: type[File]) -> File:

@@ -12,6 +12,8 @@ from holdfast.errors import HoldfastError
 from holdfast_cli import credentials
 from holdfast_cli.output import format_duration, note
 
+from ._parameters import tenant_option
+
 T = TypeVar("T")
 
 
@@ -32,12 +34,14 @@ async def explain_closed(
             closed_s = max(each.remaining for each in holders)
             token = holders[0].token if lock.holder_count == 1 else token
     # With the token, the command cannot hit the next holder.
-    options = [*(["--tenant", tenant] if tenant else []), *(["--token", str(token)] if token else []), "--now"]
+    options, word = f"--token {token or 'TOKEN'} --now", shlex.quote(name)
+    arguments = f"{options} -- {word}" if name.startswith("-") else f"{word} {options}"
+    lookup = "" if token else f" find its token with 'holdfast get NAME{tenant_option(tenant)}', and"
     state = "may stay closed" if closed_s is None else f"stays closed for up to {format_duration(closed_s * 1000)},"
     note(
         f"lock {name!r} {state} until its holder releases it or its lease expires. "
         "A job that used 'holdfast acquire' keeps working after that process has ended. "
-        f"If the holder's work has stopped, run: {shlex.join(['holdfast', 'break', name, *options])}"
+        f"If the holder's work has stopped,{lookup} run: holdfast break{tenant_option(tenant)} {arguments}"
     )
     return closed_s
 

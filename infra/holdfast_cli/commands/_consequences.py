@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from typing import Final
 
 from holdfast_cli.output import format_duration, pluralize, printable
 from holdfast_common.protocol.admin.cluster import ClusterInfo, SetCluster
@@ -12,6 +13,8 @@ from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
 from holdfast_common.protocol.zones import format_numbers
 
 from ._goals import groups_of
+
+ONE_REPLICA_RISK: Final = "stops when its node is down, and is lost with that node's disk"
 
 
 def describe_change(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
@@ -112,5 +115,6 @@ def _describe_replica_change(state: ClusterInfo, replicas: int) -> str:
     if replicas == state.wanted.replicas:
         return f"{text}, as before."
     tolerance = f"keeps serving without {replicas // 2} of its nodes"
-    risk = "stops when its node is down, and is lost with that node's disk"
-    return f"{text} instead of {state.wanted.replicas}.\nA group then {tolerance if replicas > 1 else risk}."
+    return (
+        f"{text} instead of {state.wanted.replicas}.\nA group then {tolerance if replicas > 1 else ONE_REPLICA_RISK}."
+    )

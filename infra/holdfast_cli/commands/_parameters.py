@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Annotated
 
 import typer
@@ -13,3 +14,8 @@ Now = Annotated[
     bool,
     typer.Option("--now", help="Do not wait for the holder to stop. Only fencing tokens then protect the resource."),
 ]
+
+
+def tenant_option(tenant: str) -> str:
+    """Return what a recommended command needs to act on the same tenant as the running one."""
+    return f" --tenant {shlex.quote(tenant)}" if tenant else ""

@@ -73,8 +73,8 @@ def apply(
 
     The table tenants.ID takes display, plan, weight, pool and quotas. An omitted field keeps its value, but a plan sets
     the weight and all quotas that the entry omits. The table plans.NAME defines a plan of your own, and takes base,
-    weight and quotas. If any entry is invalid, nothing changes. No API key is printed: use 'holdfast key create'.
-    After an interruption, run the command again.
+    weight and quotas. If any entry is invalid, nothing changes. No API key is printed: use
+    'holdfast key create NAME --tenant ID'. After an interruption, run the command again.
     """
     source = "standard input" if file == "-" else file
     tenant_file = TenantFile(_read(file, source))

@@ -38,7 +38,9 @@ _PLAN_FIELDS: Final = ("base", "weight", "quotas")
 _FIELDS: Final = ("display", "plan", "weight", "quotas")
 """The fields that messages list. ``pool`` is left out, because most clusters have only one."""
 _NOT_IN_THE_FILE: Final = {
-    **dict.fromkeys(("key", "keys", "api_key", "api_keys"), "create API keys with 'holdfast key create'"),
+    **dict.fromkeys(
+        ("key", "keys", "api_key", "api_keys"), "create API keys with 'holdfast key create' and its option --tenant"
+    ),
     **dict.fromkeys(("state", "suspended"), "use 'holdfast tenant suspend' or 'holdfast tenant resume'"),
     **dict.fromkeys(("id", "tenant"), "the id is the name of the table"),
     **dict.fromkeys(("number", "version", "created_ms", "changed_ms"), "the cluster sets it"),

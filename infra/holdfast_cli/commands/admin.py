@@ -16,12 +16,13 @@ from holdfast_cli import credentials
 from holdfast_cli.durations import parse_range_ms
 from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.integers import integer
-from holdfast_cli.output import Json, format_time, note, print_json, print_rows, printable
+from holdfast_cli.output import Json, format_time, note, print_json, printable
+from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.requests import HolderDetail, PastHoldDetail, SessionDetail, WaiterDetail
 from holdfast_common.protocol.limits import SESSION_ID_BYTES, SHORT_ID_CHARS
 from holdfast_common.protocol.text.metadata import metadata_bytes
 
-from ._parameters import Reason
+from ._parameters import Reason, tenant_option
 
 T = TypeVar("T")
 RATE_LIMIT_WAIT_S = 10.0
@@ -103,7 +104,8 @@ def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
             )
             for each in details
         ]
-        print_rows(("session", "group", "remaining", "held", "waiting", "process", "owner"), rows)
+        columns = ("session", "group", "remaining", "held", "waiting", "process", "owner")
+        print_fitted(columns, rows, ("group", "waiting", "remaining", "process", "owner"))
     return Exit.OK
 
 
@@ -131,7 +133,8 @@ def _complete_session_id(start: str, tenant: str) -> str:
     if not ids:
         raise CommandError(Exit.NO, f"no session's id starts with {start}")
     if len(ids) > 1:
-        raise CommandError(Exit.USAGE, f"{len(ids)} sessions' ids start with {start}: see 'holdfast sessions list'")
+        advice = f"see 'holdfast sessions list{tenant_option(tenant)}'"
+        raise CommandError(Exit.USAGE, f"{len(ids)} sessions' ids start with {start}: {advice}")
     return ids.pop()
 
 
@@ -176,7 +179,7 @@ def audit(
     if as_json:
         print_json(records)
         return Exit.OK
-    print_rows(_AUDIT_COLUMNS, map(_audit_row, records))
+    print_fitted(_AUDIT_COLUMNS, map(_audit_row, records), ("seq", "from", "by key", "change", "key", "of tenant"))
     if not records and any((tenant, action, target, key_id, since, until)):
         note("no record matches these filters")
     return Exit.OK

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Annotated, Final
@@ -28,7 +29,7 @@ from holdfast_common.protocol.text.values import clean_input
 from holdfast_common.protocol.zones import check_zone
 from holdfast_common.servers.health import find_down_nodes
 
-from ._consequences import describe_change, describe_moves
+from ._consequences import ONE_REPLICA_RISK, describe_change, describe_moves
 from ._goals import SETTLED, Goal, pool_of, settings_applied
 from .admin import ask, fetch_all
 
@@ -41,12 +42,15 @@ CONTINUES_HINT: Final = "the cluster continues by itself: follow it with 'holdfa
 Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the change to finish.")]
 NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the change is recorded.")]
 
-cluster = typer.Typer(no_args_is_help=True, help="Show or change the shape of a running cluster.")
+cluster = typer.Typer(no_args_is_help=True, help="Show or change the groups and replicas of a running cluster.")
 
 
 @cluster.command()
 def show(as_json: Json = False) -> int:
     """Show the nodes, the members of each group, the join tokens, and what the controller is waiting for.
+
+    A cluster is settled when no replica or slot is due to move. Voters are the replicas that count towards a group's
+    majority, and learners are new replicas that still receive their copy. A slot is a share of the lock names.
 
     This requires the operator key. It also works while groups have no leader.
     """
@@ -146,7 +150,7 @@ def set_(
     timeout: Timeout = TIMEOUT,
     as_json: Json = False,
 ) -> int:
-    """Change the shape of the cluster while it serves, and wait until the change is complete.
+    """Change the groups, replicas or leader zone while the cluster serves, and wait until the change is complete.
 
     With --groups, the command first says how many slots must move, and how many are pinned by locks. It does not wait
     for other changes, and its own continues if it is interrupted. This requires the operator key. The exit code is 1
@@ -162,6 +166,8 @@ def set_(
         if yes and groups is not None:
             for line in describe_moves(await _fetch_before(admin, wanted), pool or DEFAULT_POOL_NAME, groups):
                 note(line)
+        if yes and replicas == 1:
+            note(f"warning: with one replica, a group {ONE_REPLICA_RISK}")
         return await admin.set_cluster(
             groups=groups,
             replicas=replicas,
@@ -309,13 +315,19 @@ def _print_warnings(state: ClusterInfo) -> None:
 
 def _summary(state: ClusterInfo, down: Sequence[int] = ()) -> str:
     """Describe the cluster in one line. The nodes in ``down`` come before "settled", which is not about health."""
+    # Scripts may match the words that a pipe gets.
+    group, at_rest = (
+        ("shard group", "no replica or slot is due to move")
+        if sys.stdout.isatty()
+        else ("lock group", "its shape is settled")
+    )
     verdict = "is settled" if state.settled else "is not settled yet"
     if down and state.settled:
         idle = [node.node for node in state.nodes if node.up and not node.replicas]
         also = f" and {_name_nodes(idle)} without replicas" if idle else ""
-        verdict = f"has {_name_nodes(down)} down{also}, but its shape {verdict}"
+        verdict = f"has {_name_nodes(down)} down{also}, but {at_rest}"
     wanted = state.wanted
-    groups = pluralize(sum(each.wanted_groups for each in state.pools) or wanted.groups, "lock group")
+    groups = pluralize(sum(each.wanted_groups for each in state.pools) or wanted.groups, group)
     pools = f" in {len(state.pools)} pools" if state.pools else ""
     shape = f"{groups}{pools} with {pluralize(wanted.replicas, 'replica')}"
     leaders = f", leaders in {printable(wanted.leader_zone)}" if wanted.leader_zone and not state.pools else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -25,11 +26,13 @@ from holdfast_cli.output import (
     fit_columns,
     format_duration,
     format_time,
+    note,
     print_json,
     print_rows,
     printable,
     table_width,
 )
+from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.requests import (
     ContendedList,
     ContendedLock,
@@ -39,7 +42,7 @@ from holdfast_common.protocol.admin.requests import (
 )
 from holdfast_common.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
 
-from ._parameters import Name, Prefix
+from ._parameters import Name, Prefix, tenant_option
 from .admin import Tenant, ask, format_owner
 
 INTERVAL_S_MIN = 1.0
@@ -48,6 +51,7 @@ TEXT_CELLS_MIN = 24
 """The width that the screen of ``holdfast top`` keeps for a lock's name and holder."""
 
 _CALLER_COLUMNS = ("key", "key name", "address", "client", "process")
+_OPTIONAL_COLUMNS = ("client", "key", "address", "key name", "since", "waited", "process", "mode", "held for", "owner")
 _TOP_COLUMNS = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
 
 
@@ -118,13 +122,15 @@ def history(
             f"This looks back over at most the tenant's last {HISTORY_MAX} holds of each kind in the lock's group, "
             "whatever their names.\n'holdfast traces' and 'holdfast locks lost' reach back two weeks."
         )
+        options = f"--name {shlex.quote(name)} --since 14d{tenant_option(tenant)}"
+        note(printable(f"to search those two weeks, run: holdfast locks lost {options}"))
     return Exit.OK
 
 
 def _print_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     if rows:
         print(f"\n{title}")
-        print_rows(columns, rows)
+        print_fitted(columns, rows, _OPTIONAL_COLUMNS)
 
 
 def _format_mode(detail: HolderDetail | WaiterDetail | PastHoldDetail) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from holdfast_cli.exits import Exit
-from holdfast_cli.output import Json, format_duration, format_time, print_json, print_rows
+from holdfast_cli.output import Json, format_duration, format_time, print_json
+from holdfast_cli.tables import print_fitted
 
 from .admin import Tenant, ask
 
@@ -26,7 +27,7 @@ def deadlocks(tenant: Tenant = "", as_json: Json = False) -> int:
             )
             for waiter in cycle.waiters
         ]  # fmt: skip
-        print_rows(("process", "task", "holds", "waits for", "waited"), rows)
+        print_fitted(("process", "task", "holds", "waits for", "waited"), rows, ("task",))
         if cycle.omitted:
             print(f"Waiters not shown: {cycle.omitted}.")
     return Exit.OK

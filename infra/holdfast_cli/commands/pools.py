@@ -51,14 +51,17 @@ def create(
             "A pool cannot be renamed or deleted."
         )
 
+    asks = has_terminal() and not yes
     apply_change(
         lambda admin: admin.create_pool(name, groups=groups, zone=zone),
-        describe if has_terminal() and not yes else None,
+        describe if asks else None,
         goal=pool_ready(name),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
     )
+    if not asks:
+        note(f"pool {name} cannot be renamed or deleted")
     if not no_wait:
         note(f"pool {name} is ready: add tenants with 'holdfast tenant create ID --pool {name}'")
     return Exit.OK

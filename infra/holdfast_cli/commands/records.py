@@ -10,7 +10,8 @@ import typer
 from holdfast.admin import Admin
 from holdfast_cli.durations import Since, Until, parse_range_ms
 from holdfast_cli.exits import Exit
-from holdfast_cli.output import Json, format_duration, format_time, note, print_json, print_rows
+from holdfast_cli.output import Json, format_duration, format_time, note, print_json
+from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.records import RECORDS_PER_PAGE_MAX, LockRecord, LockRecords, Outage
 
 from ._parameters import Prefix
@@ -80,7 +81,10 @@ def _print(page: LockRecords, columns: tuple[str, ...], subject: str, *, as_json
     elif page.records:
         if len({record.tenant for record in page.records}) > 1:
             columns = ("tenant", *columns)
-        print_rows(columns, [[_cell(record, column) for column in columns] for record in page.records])
+        rows = [[_cell(record, column) for column in columns] for record in page.records]
+        if "detail" in print_fitted(columns, rows, ("token", "waiter", "detail", "held", "waited", "holder")):
+            for outage in dict.fromkeys(_describe_outage(each.outage) for each in page.records if each.outage):
+                note(outage)
     else:
         print(f"No {subject} are recorded in this range. The history is up to 20 s behind.")
     for gap in page.gaps:

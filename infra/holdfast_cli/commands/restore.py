@@ -104,6 +104,10 @@ def restore(
         except FormationError as error:
             raise CommandError(Exit.NO, str(error)) from None
     note(MOVE_ADVICE)
+    note(
+        f"with TLS, run 'holdfast certs --formation {formation} --out DIR' on the directory of the old certificates: "
+        "another directory gets a new CA, which clients do not trust"
+    )
     if as_json:
         result = {
             "cluster": restored.formation.cluster,

@@ -9,6 +9,7 @@ import typer
 from holdfast_cli.durations import Since, Until, parse_range_ms
 from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_duration, format_time, note, print_json, print_rows
+from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.history import HistoryGap, Stats, StatsPoint
 
 from .admin import Tenant, ask
@@ -59,7 +60,8 @@ def describe_gap(gap: HistoryGap) -> str:
 def _print_tables(result: Stats) -> None:
     rows = [(format_time(point.at_ms), *_cells(point)) for point in result.points if _is_active(point)]
     if rows and result.total is not None:
-        print_rows(_COLUMNS, [*rows, ("all", *_cells(result.total))])
+        optional = ("hold p50/p99", "wait p50/p99", "sessions", "waiters", "held", "request p50/p99")
+        print_fitted(_COLUMNS, [*rows, ("all", *_cells(result.total))], optional)
     elif not result.contended:
         print("No activity is recorded in this range. The history is up to 20 s behind.")
     if result.contended:

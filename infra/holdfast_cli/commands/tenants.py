@@ -14,6 +14,7 @@ from holdfast.admin import Admin
 from holdfast_cli.durations import parse_seconds
 from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_time, note, print_json, print_rows
+from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.requests import KeyInfo, KeyMade, KeyUsage, TenantInfo
 from holdfast_common.protocol.errors import Conflict, HoldfastError, OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast_common.protocol.redact import quoted
@@ -26,6 +27,8 @@ from .admin import Tenant, TenantArgument, ask, fetch_all
 from .recover import recover
 
 _EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
+_OPERATOR_ID: Final = "operator"
+_KEY_ENDED: Final = "clients that still use it lose any locks when their leases expire"
 
 tenant = typer.Typer(no_args_is_help=True, help="Manage tenants and their quotas.")
 key = typer.Typer(no_args_is_help=True, help="Create, list, rotate or revoke API keys, or recover the operator key.")
@@ -70,6 +73,8 @@ def create_tenant(
         print_json(created)
     else:
         _print_new_key(created.api_key, f"tenant {created.tenant.id}")
+    if pool is None and created.tenant.pool:
+        note(f"without --pool, tenant {created.tenant.id} was put into pool {created.tenant.pool}, which cannot change")
     return Exit.OK
 
 
@@ -134,7 +139,11 @@ def suspend(
     name: TenantArgument, reason: Annotated[str, typer.Option(help="Reason to record in the audit log.")] = ""
 ) -> int:
     """Reject all requests of a tenant and close its connections. Its locks expire with their leases."""
-    ask(lambda admin: admin.suspend_tenant(name, reason=reason))
+    suspended = ask(lambda admin: admin.suspend_tenant(name, reason=reason))
+    note(
+        f"warning: the clients of tenant {suspended.id} lose their locks when their leases expire; "
+        f"'holdfast tenant resume {suspended.id}' lets them connect again"
+    )
     return Exit.OK
 
 
@@ -174,15 +183,23 @@ def create_key(
 ) -> int:
     """Create an API key. The key is shown only once; the cluster stores only a salted hash."""
     lifetime_s = None if expires is None else parse_seconds(expires, "--expires")
-    if not owner and not as_json:
+    is_implied = not owner
+    if is_implied:
         # The default depends on the key in the environment, which may be the operator's, so the message names it. This
         # is a separate call: if both were repeated together, the first would use up the rate that the second waits for.
         owner = ask(lambda admin: admin.tenant()).id
+    is_operator = clean_input(owner).lower() == _OPERATOR_ID
+    if is_operator and is_implied:
+        note("the operator key is in use, so a key for a tenant needs --tenant ID")
     created = ask(lambda admin: admin.create_key(owner, name=name, role=role, prefix=prefix, expires=lifetime_s))
     if as_json:
         print_json(created)
     else:
         _print_new_key(created.api_key, f"key {created.key.id} for tenant {owner}{_expiry_clause(created.key)}")
+    if is_operator:
+        changes = ", and change them and the cluster" if role == KeyRole.ADMIN else ""
+        undo = f": if that is a mistake, run 'holdfast key revoke {created.key.id}'" if is_implied else ""
+        note(f"warning: this key can read all tenants{changes}{undo}")
     return Exit.OK
 
 
@@ -249,6 +266,8 @@ def rotate(
         print_json(created)
     else:
         _print_new_key(created.api_key, f"key {created.key.id}{_expiry_clause(created.key)}")
+    if not overlap_s:
+        note(f"warning: without --overlap, the old key has ended at once, so {_KEY_ENDED}")
     return Exit.OK
 
 
@@ -262,7 +281,8 @@ async def _rotate_and_warn(admin: Admin, key_id: str, overlap_s: float, lifetime
     if any(old.id in key_id and _lifetime_ms(created.key) < _lifetime_ms(old) for old in own_keys):
         note(
             f"key {created.key.id} has a shorter lifetime than the old key, because it cannot outlive the key that ran "
-            "this command: for a later expiry, rotate it with --expires, using an admin key that does not expire"
+            "this command: for a later expiry, rotate it with --expires and --overlap, using an admin key that does "
+            "not expire"
         )
     return created
 
@@ -275,6 +295,7 @@ def _lifetime_ms(info: KeyInfo) -> float:
 def revoke(key_id: KeyId) -> int:
     """Revoke a key. Within a second, all routers reject it and close the connections that use it."""
     ask(lambda admin: admin.revoke_key(key_id))
+    note(f"the key is revoked, so {_KEY_ENDED}")
     return Exit.OK
 
 
@@ -337,7 +358,8 @@ def _print_keys(keys: list[KeyInfo], usage_by_key: dict[str, KeyUsage]) -> None:
         )
         for each in keys
     ]
-    print_rows(("key", "name", "role", "prefix", "created", *expires, *usage_columns), rows)
+    optional = ("created", "admin", "refused", "reads", "writes", "from", "last used", "prefix", "expires")
+    print_fitted(("key", "name", "role", "prefix", "created", *expires, *usage_columns), rows, optional)
     for each in keys:
         _warn_of_expiry(each)
 
@@ -350,7 +372,10 @@ def _warn_of_expiry(info: KeyInfo) -> None:
     if info.replaced:
         note(f"key {info.id} was replaced and {event}")
     else:
-        note(f"key {info.id} {event}: replace it with 'holdfast key rotate {info.id} --overlap 1h'")
+        note(
+            f"key {info.id} {event}: replace it with 'holdfast key rotate {info.id} --overlap 1h', "
+            "using an admin key that does not expire"
+        )
 
 
 def _usage_cells(usage: KeyUsage | None) -> tuple[object, ...]:

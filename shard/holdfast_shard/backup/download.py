@@ -163,7 +163,8 @@ def _retry(group: int, attempt: Callable[[], T], report: Callable[[str], None]) 
                 deadline = time.monotonic() + RETRY_FOR_S
             elif time.monotonic() >= deadline:
                 raise Unavailable(
-                    f"cannot back up group {group}: {error}. See 'holdfast status'. If a group has lost its "
-                    "majority, stop the nodes and use 'holdfast backup --data'"
+                    f"cannot back up group {group}: {error}. See 'holdfast status'. Start the nodes that are down. "
+                    "Only if most disks of a group are lost, stop the nodes and use 'holdfast backup --data' with a "
+                    "new file name (docs/operations/recovery.md#lost-majority)"
                 ) from None
             time.sleep(RETRY_S)

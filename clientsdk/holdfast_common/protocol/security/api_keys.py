@@ -79,7 +79,7 @@ def parse_key_id(text: str) -> str:
     if match is None:
         raise InvalidArgument(
             f"a key id must be the {ID_CHARS} letters and digits in the middle of hf_ID_SECRET, or the whole key: "
-            "'holdfast key list' shows the id for each name"
+            "'holdfast key list --tenant ID' shows the id for each name"
         )
     return (match[1] or match[2]).lower()
 
