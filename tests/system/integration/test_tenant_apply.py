@@ -17,7 +17,7 @@ from holdfast_cli.program import run_program
 from holdfast_common.protocol.limits import TENANTS_MAX
 from tests.support.tenants import TENANT_KEY
 
-from .examples import BIN, ROOT, blocks, run
+from .examples import BIN, ROOT, blocks, commands, outputs, run
 
 PAGE = (ROOT / "docs" / "operations" / "tenants.md").read_text()
 
@@ -63,8 +63,9 @@ def settings_of(tenant):
 @pytest.mark.long
 def test_example_in_the_manual_runs_as_written(operator, tmp_path):
     (tmp_path / "tenants.toml").write_text(blocks(PAGE, "toml")[0])
-    output = run(["sh", "-ec", blocks(PAGE, "sh")[0]], os.environ | {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}"})
-    assert output.startswith(2 * blocks(PAGE, "text")[0] + "hf_")
+    section = "docs/operations/tenants.md", "Tenants in a file"
+    output = run(["sh", "-ec", *commands(*section)], os.environ | {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}"})
+    assert output.startswith(2 * outputs(*section)[0] + "hf_")
     assert operator.run("tenant apply tenants.toml") == ""
 
 
