@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import fcntl
 import os
@@ -31,6 +32,7 @@ class Terminal:
             start_new_session=True, preexec_fn=_take_terminal,  # noqa: PLW1509
         )  # fmt: skip
         os.close(slave)
+        self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
         self.shown = ""
 
     def __enter__(self) -> Self:
@@ -50,6 +52,12 @@ class Terminal:
         while text not in self.shown:
             assert self._read(deadline), f"the terminal closed before {text!r}; it showed {self.shown!r}"
 
+    def poll(self) -> str:
+        """Read without waiting, and return all output so far."""
+        while select.select([self._master], [], [], 0)[0]:
+            assert self._read(0), f"the terminal closed; it showed {self.shown!r}"
+        return self.shown
+
     def finish(self) -> int:
         """Read until all processes have closed the terminal, and return the script's return code."""
         deadline = time.monotonic() + PATIENCE_S
@@ -63,5 +71,5 @@ class Terminal:
         data = b""
         with contextlib.suppress(OSError):
             data = os.read(self._master, 4096)
-        self.shown += data.decode(errors="replace")
+        self.shown += self._decoder.decode(data)
         return bool(data)
