@@ -137,6 +137,9 @@ export interface Holder {
   tree: boolean
   key: string
   address: string
+  process?: { host: string; pid: number; program: string } | null
+  redis_type?: string
+  persistent?: boolean
 }
 
 export interface LockState {

@@ -159,7 +159,7 @@ LOCK_STATE: Final[dict[str, object]] = {
             "token": 42, "mode": "exclusive", "permits": 1, "session_id": "", "metadata": "host-1",
             "metadata_base64": "", "held_ms": 1200, "remaining_ms": 28800, "why": "queued", "leaving": "", "count": 1,
             "delegated": False, "tree": False, "key": "abcdefghijkl", "address": "10.0.0.7",
-            "process": {"host": "web-1", "pid": 4711, "program": "billing"},
+            "process": {"host": "web-1", "pid": 4711, "program": "billing"}, "redis_type": "", "persistent": False,
         }
     ],
 }  # fmt: skip
@@ -277,11 +277,11 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     ),
     Endpoint(
         "getLock", "GET", "/v1/locks/{name}", "Get the state of a lock", op.Get, op.LockState,
-        Operations.get, example_result=LOCK_STATE,
+        Operations.read, example_result=LOCK_STATE,
     ),
     Endpoint(
         "get", "POST", "/v1/get", "Get the state of the lock named in the body", op.Get, op.LockState,
-        Operations.get,
+        Operations.read,
         body=op.Get, example={"name": "orders/7"}, example_result=LOCK_STATE,
     ),
     Endpoint(

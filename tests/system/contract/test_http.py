@@ -359,6 +359,28 @@ async def test_etag_matches_until_lock_state_changes(http: httpx.AsyncClient) ->
     assert (changed.status_code, changed.json()["held"]) == (200, False)
 
 
+async def status_after(http: httpx.AsyncClient, name: str, operation: str, **given: Any) -> int:
+    """Return the status of a conditional read whose ETag is from before the operation."""
+    tag = (await http.get(f"/v1/locks/{name}")).headers["etag"]
+    (await http.post(f"/v1/{operation}", json={"name": name, **given})).raise_for_status()
+    return (await http.get(f"/v1/locks/{name}", headers={"If-None-Match": tag})).status_code
+
+
+async def test_etag_changes_with_a_leaders_value_but_not_with_a_renewal(http: httpx.AsyncClient) -> None:
+    leader = (await http.post("/v1/campaign", json={"name": "tagged-leader", "value": "a", "ttl_ms": 50_000})).json()
+    assert await status_after(http, "tagged-leader", "proclaim", token=leader["token"], value="b") == 200
+    assert await status_after(http, "tagged-leader", "renew", token=leader["token"], ttl_ms=60_000) == 304
+
+
+async def test_etag_changes_when_a_gate_rises(http: httpx.AsyncClient) -> None:
+    assert [await status_after(http, "tagged-gate", "gate", token=token) for token in (5, 9, 9)] == [200, 200, 304]
+
+
+async def test_free_locks_have_different_etags(http: httpx.AsyncClient) -> None:
+    first, second = [await http.post("/v1/get", json={"name": name}) for name in ("tagged-a", "tagged-b")]
+    assert first.headers["etag"] != second.headers["etag"]
+
+
 async def test_integer_field_accepts_a_whole_number_written_with_a_decimal_point(http: httpx.AsyncClient) -> None:
     """JSON Schema counts such numbers as integers, and some languages have only floating-point numbers."""
     asked = {"operations": [{"op": "acquire", "name": "whole", "ttl_ms": 30_000.0, "wait_ms": 0.0}]}
