@@ -51,7 +51,7 @@ FORMATION_VERSION = 4
 VERSION_OF_LEVEL_1 = 3
 """The version of the formation file format that predates levels. The first release can read only this version."""
 VERSION_WITH_SIBLINGS = 5
-"""The version of the file in a directory that has those of further processes. Releases up to 0.7.0 would run process 1
+"""The version of the file in a data directory of several node processes. Releases up to 0.7.0 would run process 1
 alone, so they must refuse it. The formation itself keeps its version, which the file has as ``formation_version``."""
 BUILT_IN_TENANT = 1
 FORMATION_FILE = "formation.json"
@@ -258,7 +258,11 @@ def _encode_formation(formation: Formation, overrides: dict[str, int]) -> bytes:
 
 
 def update_version(disk: Disk) -> None:
-    """Rewrite the formation file if the first further process has appeared, or the last one is removed or deleted."""
+    """Rewrite the formation file if the data directory has gone from one node process to several, or back to one.
+
+    Process 1 uses the directory itself, and its siblings use the subdirectories ``process-2`` and up. While a sibling
+    exists that has not been removed from the cluster, the file must have ``VERSION_WITH_SIBLINGS``.
+    """
     formation, _ = load_directory(disk)
     stored = msgspec.json.decode(file_text(disk.read(FORMATION_FILE)), type=_Versioned)
     if (stored.version == VERSION_WITH_SIBLINGS) != _has_siblings(disk):

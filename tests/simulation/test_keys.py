@@ -117,6 +117,7 @@ def test_keys_move_with_their_slots_while_they_are_held() -> None:
 @pytest.mark.parametrize("victim", ["leader", "subject"])
 @pytest.mark.parametrize("moment", ["slots exported", "slots imported"])
 def test_moving_key_survives_a_power_failure(moment: str, victim: str) -> None:
+    """The "leader" leads the group that has just exported or imported, and the "subject" the move's other group."""
     holder = _redis(Step("take_for_ever", MOVING[0], hold=3.0), after_s=0.5)
     rival = _redis(*(Step("take", MOVING[0], wait=1.0),) * 4, after_s=0.7)
     shape = {**DRAIN, "nodes": 3, "changes": (Change(2.0, "set_groups", 1),)}

@@ -48,7 +48,7 @@ class Machine:
 
     @property
     def replicas(self):
-        """Whether each replica has state."""
+        """The node's replicas by group: True for one with state, and False for one that waits for a snapshot."""
         return {group: replica.has_state for group, replica in self.node.engine.host.replicas.items()}
 
 
@@ -90,7 +90,7 @@ async def test_founder_never_starts_a_group_a_second_time(machine):
     await machine.learn(with_added_group(5, (2,)))
     await machine.restart()
     await machine.learn(with_added_group(6, (1, 2)))
-    assert machine.replicas == {3: False}
+    assert machine.replicas == {3: False}, "the replica of group 3 must start empty, and wait for a snapshot"
 
 
 async def test_replacement_of_a_founder_waits_for_a_snapshot(machine):

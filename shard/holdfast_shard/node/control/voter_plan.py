@@ -176,7 +176,8 @@ class MembershipPlan:
             return _waiting(group, "catching_up", "is committing a change of its voters")
         self._choose_learners(group, leader)
         disconnected = self.disconnected_outgoing_voters(group, leader)
-        # The group waits only at an odd size, and never instead of replacing a voter that is down.
+        # The group waits only at an odd size, because an even one needs a larger majority and tolerates no more
+        # failures. It never waits instead of replacing a voter that is down.
         may_wait = group.group == META_GROUP and len(group.voters) % 2 == 1 and not (disconnected and group.newcomers)
         if may_wait and (obstacle := self.history.obstacle()):
             self.waits_for_history = True
@@ -206,7 +207,9 @@ class MembershipPlan:
 
     def _next_newcomers(self, group: GroupLayout, disconnected: list[int]) -> list[int]:
         """Return the newcomers, without those that would give their machine a majority on the way to a better set."""
+        # Find the voters that the newcomer would join. At an odd size, ``_advance`` first removes one that is down.
         voters = set(group.voters).difference(disconnected[:1] if len(group.voters) % 2 else ())
+        # Only a step from an even size needs the check. From an odd size, the majority rises by one with the newcomer.
         if len(voters) % 2 or self._machines.with_majority(group.wanted_voters):
             return list(group.newcomers)
         machines = self._machines

@@ -355,7 +355,9 @@ async def test_session_that_was_ended_during_an_outage_stays_ended(cluster):
     session = await cluster.session()
     grant = await session.acquire(2)
     cluster.down = {1}
-    await session.keep()  # The excuse for group 1 must not outlast this outage.
+    # This keepalive notes in group 2 that the session may continue without group 1. If that note outlasted the outage,
+    # group 2 would keep the session alive after its end in group 1.
+    await session.keep()
     cluster.down = set()
     await cluster.call("release", Release(lock_id=grant.lock_id))
     await session.keep()
