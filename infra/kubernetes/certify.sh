@@ -12,8 +12,8 @@ apply() {
 certs() {
     if [ -e "$formation" ]; then set -- "$1" --formation "$formation"; else set -- "$1" --cluster holdfast; fi
     holdfast certs --out "$@" \
-        --host holdfast-router --host "holdfast-router.$namespace" --host "holdfast-router.$namespace.svc" \
-        --host "holdfast-router.$namespace.svc.cluster.local"
+        --add-host holdfast-router --add-host "holdfast-router.$namespace" --add-host "holdfast-router.$namespace.svc" \
+        --add-host "holdfast-router.$namespace.svc.cluster.local"
 }
 cluster_id() {
     sed -n 's/.*"cluster": *"\([^"]*\)".*/\1/p'

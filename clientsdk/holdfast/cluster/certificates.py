@@ -10,6 +10,7 @@ import ipaddress
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,8 @@ ANY_NODE: Final = "node.holdfast"
 """An additional name in every node's certificate, because Prometheus expects one name for all targets of a job."""
 CLOCK_SKEW: Final = datetime.timedelta(minutes=5)
 """The time by which certificates are backdated, so that they are valid on a machine whose clock is behind."""
+_LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+_CHANGE_CA: Final = "all servers and clients need a new CA (docs/operations/tls.md#change-the-ca)"
 
 
 class AuthorityUnusable(Exception):
@@ -42,6 +45,31 @@ class AuthorityUnusable(Exception):
 class _Signer:
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
+
+
+@dataclass(frozen=True, slots=True)
+class RouterCertificate:
+    """The options with which a ``router.pem`` was issued."""
+
+    cluster: str = ""
+    hosts: tuple[str, ...] = ()
+    """The names and addresses for clients, besides localhost."""
+    days: int = 0
+
+
+def read_router_certificate(directory: Path) -> RouterCertificate:
+    """Describe the directory's ``router.pem``. All fields are empty if that file is missing or damaged."""
+    path = directory / "router.pem"
+    try:
+        first, *_ = parse_certificates("certificate", path, read_file("certificate", path))
+        extensions = x509.load_pem_x509_certificate(first.pem.encode()).extensions
+        entries = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (TlsUnusable, ValueError, x509.ExtensionNotFound):
+        return RouterCertificate()
+    names = [str(each.value).lower() for each in entries if isinstance(each, x509.DNSName | x509.IPAddress)]
+    own_name = next((name for name in names if fnmatchcase(name, router_name("*"))), "")
+    hosts = tuple(dict.fromkeys(name for name in names if name not in (own_name, *_LOCAL_HOSTS)))
+    return RouterCertificate(own_name and own_name.split(".")[1], hosts, (first.end - first.start).days)
 
 
 def make_certificates(
@@ -72,12 +100,11 @@ def make_certificates(
         OSError: A file cannot be written.
         ValueError: A host is neither a host name nor an IP address.
     """
-    hosts = [certificate_host(host) for host in hosts]
+    hosts = list(dict.fromkeys([*_LOCAL_HOSTS, *map(certificate_host, hosts)]))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     signer = _load_or_create_ca(directory, CA_FILE_STEM, cluster)
     tenant_signer = _load_or_create_ca(directory, TENANT_CA_FILE_STEM, cluster)
     server_usage = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    local_hosts = ["localhost", "127.0.0.1", "::1"]
     paths = [directory / f"{CA_FILE_STEM}.pem"]
     node_names = [any_node_name(cluster), ANY_NODE]
     for node in nodes:
@@ -85,9 +112,7 @@ def make_certificates(
             directory, f"node-{node}", signer, [node_name(node, cluster), *node_names], server_usage, days
         )
     paths += _issue_certificate(directory, "node", signer, node_names, server_usage, days)
-    paths += _issue_certificate(
-        directory, "router", signer, [router_name(cluster), *local_hosts, *hosts], server_usage, days
-    )
+    paths += _issue_certificate(directory, "router", signer, [router_name(cluster), *hosts], server_usage, days)
     client_usage = [ExtendedKeyUsageOID.CLIENT_AUTH]
     paths += _issue_certificate(directory, "client", signer, [f"client.{cluster}.holdfast"], client_usage, days)
     paths.append(directory / f"{TENANT_CA_FILE_STEM}.pem")
@@ -130,6 +155,14 @@ def _load_or_create_ca(directory: Path, stem: str, cluster: str) -> _Signer:
 
 def _read_ca(certificate: Path, key: Path) -> _Signer:
     """Load the CA. Its file may contain other CAs too, as it does during a change of CA."""
+    for path in (certificate, key):
+        if not path.exists():
+            raise AuthorityUnusable(
+                f"{path} is missing: put it back and repeat the command, because a renewal needs the existing CAs and "
+                f"their keys. If it is lost, {_CHANGE_CA}"
+            )
+    start_over = f"choose another directory, after which {_CHANGE_CA}"
+    advice = f"put the original files back. Only if they are lost, {start_over}"
     try:
         pem_blocks = parse_certificates("CA file", certificate, read_file("CA file", certificate))
         private_key = serialization.load_pem_private_key(parse_private_key(key, read_file("key", key)).encode(), None)
@@ -137,15 +170,15 @@ def _read_ca(certificate: Path, key: Path) -> _Signer:
         matching = [each for each in candidates if each.public_key() == private_key.public_key()]
     except (TlsUnusable, ValueError, UnsupportedAlgorithm) as error:
         raise AuthorityUnusable(
-            f"{certificate} and {key} are not a CA certificate and its key: {error}; choose another directory"
+            f"{certificate} and {key} are not a CA certificate and its key: {error}; {advice}"
         ) from None
     if not matching:
-        raise AuthorityUnusable(f"{key} is not the key of {certificate}: choose another directory")
+        raise AuthorityUnusable(f"{key} is not the key of {certificate}: {advice}")
     if not isinstance(private_key, ec.EllipticCurvePrivateKey):
-        raise AuthorityUnusable(f"{key} must be an elliptic-curve key: choose another directory")
+        raise AuthorityUnusable(f"{key} must be an elliptic-curve key: {start_over}")
     newest = max(matching, key=lambda each: each.not_valid_after_utc)
     if newest.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
-        raise AuthorityUnusable(f"{certificate} expired on {newest.not_valid_after_utc}: choose another directory")
+        raise AuthorityUnusable(f"{certificate} expired on {newest.not_valid_after_utc}: {start_over}")
     return _Signer(newest, private_key)
 
 

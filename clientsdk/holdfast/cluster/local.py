@@ -481,12 +481,17 @@ class LocalCluster:
 
     def _create_certificates(self) -> None:
         try:
-            from .certificates import AuthorityUnusable, make_certificates  # noqa: PLC0415 - see the error
+            from .certificates import (  # noqa: PLC0415 - see the error
+                AuthorityUnusable,
+                make_certificates,
+                read_router_certificate,
+            )
         except ImportError:
             raise ClusterError(f"TLS needs cryptography: {install_command('server')}") from None
         try:
             cluster = read_cluster_id(self.formation)
-            make_certificates(self._tls_directory, cluster, range(1, self.shape.nodes + 1), hosts=[self._host])
+            hosts = [*read_router_certificate(self._tls_directory).hosts, self._host]
+            make_certificates(self._tls_directory, cluster, range(1, self.shape.nodes + 1), hosts=hosts)
         except (OSError, ValueError, AuthorityUnusable) as error:
             raise ClusterError(f"cannot create certificates: {error}") from None
 

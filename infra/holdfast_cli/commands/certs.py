@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import msgspec
 import typer
@@ -20,6 +21,10 @@ from holdfast_common.protocol.security.cluster_names import parse_cluster_name
 from holdfast_common.protocol.security.join_tokens import parse_join_token
 from holdfast_common.protocol.text.values import file_text, parse_path
 
+if TYPE_CHECKING:
+    from holdfast.cluster.certificates import RouterCertificate
+
+_DAYS = 365
 _T = TypeVar("_T")
 
 
@@ -48,14 +53,25 @@ def certs(
     ],
     host: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Host name or IP address that clients use for a router. Repeatable."),
+        typer.Option(
+            metavar="NAME",
+            help="Host name or IP address that clients use for a router. Repeatable. Replaces all existing names.",
+        ),
     ] = None,
     days: Annotated[
-        int,
-        typer.Option(metavar="N", parser=integer(1, 3650), help="Number of days for which the certificates are valid."),
-    ] = 365,
+        int | None,
+        typer.Option(
+            metavar="N",
+            parser=integer(1, 3650),
+            help=f"Number of days for which the certificates are valid. The default is {_DAYS}.",
+        ),
+    ] = None,
     cluster: Annotated[
         str | None, typer.Option(metavar="NAME", help="Name of the cluster, as in the setting 'cluster'.")
+    ] = None,
+    add_host: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Host name or IP address to add to the routers' existing names. Repeatable."),
     ] = None,
 ) -> int:
     """Create the certificates and the join token of a cluster.
@@ -65,8 +81,9 @@ def certs(
     tenants. Give tenants only tenant.pem and its key, which a second CA signs: pass tenant-authority.pem to a router as
     --tls-client-ca.
 
-    Run the command again to renew the certificates; servers reload them automatically, and the token stays the same.
-    The private keys of the CAs stay in DIR, so move them to a safe place. docs/operations/tls.md lists the requirements
+    To renew the certificates, run the command on the same DIR, and copy the files to the servers, which reload them.
+    The CAs and the token stay the same, and so do the routers' names unless you pass --host. Every renewal needs the
+    private keys of the CAs in DIR, so keep all of DIR in a safe place. docs/operations/tls.md lists the requirements
     for certificates from other CAs.
     """
     try:
@@ -75,10 +92,12 @@ def certs(
             certificate_host,
             ensure_token,
             make_certificates,
+            read_router_certificate,
         )
     except ImportError:
         raise CommandError(Exit.CONFIG, f"cryptography is not installed here: {install_command('server')}") from None
     hosts = [_parse_option("--host", certificate_host, each) for each in host or ()]
+    added_hosts = [_parse_option("--add-host", certificate_host, each) for each in add_host or ()]
     directory = _parse_option("--out", parse_path, out)
     nodes: list[int]
     if cluster is not None and formation is None:
@@ -88,16 +107,60 @@ def certs(
         name, nodes = _read_formation(_parse_option("--formation", parse_path, formation))
     else:
         raise CommandError(Exit.USAGE, "give either --cluster NAME or --formation FILE")
+    before = read_router_certificate(directory)
+    hosts = [*(hosts or before.hosts), *added_hosts]
     try:
-        paths = make_certificates(directory, name, nodes, hosts=hosts, days=days)
+        old_files = {path.name for path in directory.glob("*") if path.is_file() and path.stat().st_size}
+        paths = make_certificates(directory, name, nodes, hosts=hosts, days=days or _DAYS)
         if cluster is not None:
             paths.append(ensure_token(directory, name))
     except (OSError, ValueError, AuthorityUnusable) as error:
         raise CommandError(Exit.CONFIG, f"cannot create certificates: {error}") from None
     for path in paths:
-        print(path)
+        print(path, flush=True)
+    _report_new_secrets(old_files, {path.name for path in paths} - old_files)
+    _report_names(before, read_router_certificate(directory))
+    if days is None and before.days not in (0, _DAYS):
+        note(f"warning: the certificates now last {_DAYS} days. To keep the previous period, add --days {before.days}")
     note("give tenants only authority.pem, tenant.pem and tenant-key.pem; client.pem reads the metrics of all tenants")
     return Exit.OK
+
+
+def _report_new_secrets(old_files: set[str], new_files: set[str]) -> None:
+    """Name each new CA or token, because a running cluster and its clients reject it."""
+    if old_files.isdisjoint(("authority.pem", "router.pem")):
+        created = "a new CA and join token" if "token" in new_files else "a new CA"
+        note(f"created {created}. To renew a running cluster's certificates, use its existing --out instead")
+        return
+    for ca, issued in (("authority", "router.pem"), ("tenant-authority", "tenant.pem")):
+        if f"{ca}.pem" in new_files and issued in old_files:
+            note(
+                f"warning: {ca}.pem was missing, so {issued} now comes from a new CA, which running servers and "
+                f"clients reject. To keep the old CA, put {ca}.pem and its key back, and repeat the command"
+            )
+    if "token" in new_files:
+        note(
+            "warning: the file token was missing, so it has a new join token, which a running cluster rejects. If you "
+            "have such a cluster, put its token back before you copy the files. Each of its servers has that token"
+        )
+
+
+def _report_names(before: RouterCertificate, after: RouterCertificate) -> None:
+    if after.hosts:
+        note(f"router.pem is valid for {', '.join(after.hosts)} and localhost")
+    else:
+        note("warning: router.pem is valid only for localhost. Name the routers' hosts with --host or --add-host")
+    if dropped := [host for host in before.hosts if host not in after.hosts]:
+        options = shlex.join(word for host in dropped for word in ("--add-host", host))
+        note(
+            f"warning: --host has dropped {', '.join(dropped)} from router.pem. Clients that use a dropped name cannot "
+            f"reconnect, and then lose their locks. To keep the names, repeat the command with: {options}"
+        )
+    if before.cluster not in ("", after.cluster):
+        note(
+            f"warning: the certificates were for cluster {before.cluster}, whose servers reject the new ones for "
+            f"cluster {after.cluster}. If you meant to renew them, correct --cluster or --formation and repeat"
+        )
 
 
 def _read_formation(file: Path) -> tuple[str, list[int]]:
