@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count
@@ -152,7 +152,7 @@ class Routers:
         if not self._was_reached:
             host_indexes = list(range(len(self._address.hosts)))
             try:
-                _, attempt = await race(host_indexes, partial(self._connect, 0), lambda late: late[1].close())
+                _, attempt = await self._connect_to_any(host_indexes, 0)
             except Unavailable as error:
                 return str(error)
             with closing(attempt), suppress(TimeoutError):
@@ -180,27 +180,36 @@ class Routers:
         host_indexes = _rotated(list(range(len(hosts))), turn)
         if not has_tried_all:
             host_indexes.sort(key=lambda index: resolver.is_missing(hosts[index][0]))
-        host_index, attempt = await race(
-            host_indexes, partial(self._connect, turn // len(hosts)), lambda late: late[1].close()
-        )
+        host_index, attempt = await self._connect_to_any(host_indexes, turn // len(hosts))
         if host_index and is_ordered:
             end.other.write(pack(Msg.FALLBACK, host_index, 0, b""))
         if resolver.is_missing(host := hosts[host_index][0]):
             attempt.doubt = f"the name {host} no longer exists, and its last address refuses the client"
         attempt.attach(end, _unavailable(self._explain_silence()))
 
+    async def _connect_to_any(self, host_indexes: list[int], rotation: int) -> tuple[int, _Attempt]:
+        try:
+            return await race(host_indexes, partial(self._connect, rotation), lambda late: late[1].close())
+        except Unavailable as error:
+            raise Unavailable(f"the agent cannot reach a router: {error}") from None
+
     async def _connect(self, rotation: int, host_index: int) -> tuple[int, _Attempt]:
         host, port = self._address.hosts[host_index]
-        try:
-            async with asyncio.timeout(DIAL_S_MAX):
-                context = self._tls.current() if self._tls is not None else None
-                addresses = _rotated(await addresses_of(host, port), rotation)
-                return host_index, await race(
-                    addresses, lambda address: open_connection(_Attempt, address, port, context, host), _Attempt.close
-                )
-        except OSError as error:
-            reason = str(error) or "timed out"
-            raise Unavailable(f"the agent cannot reach a router: {join_address(host, port)}: {reason}") from None
+        deadline = asyncio.get_running_loop().time() + DIAL_S_MAX
+
+        async def in_time(step: Awaitable[T]) -> T:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    return await step
+            except OSError as error:
+                raise Unavailable(f"{join_address(host, port)}: {str(error) or 'timed out'}") from None
+
+        async def dial(address: str) -> _Attempt:
+            return await in_time(open_connection(_Attempt, address, port, context, host))
+
+        context = self._tls.current() if self._tls is not None else None
+        addresses = _rotated(await in_time(addresses_of(host, port)), rotation)
+        return host_index, await race(addresses, dial, _Attempt.close)
 
 
 def _unavailable(text: str) -> bytes:

@@ -6,15 +6,18 @@ import datetime
 import ssl
 from typing import Final
 
-from holdfast_common.protocol.security.tls import CA_VARIABLE, CERT_KEY_VARIABLE, CERT_VARIABLE, TrustStore
+from holdfast_common.protocol.security.tls import (
+    CA_VARIABLE,
+    CERT_KEY_VARIABLE,
+    CERT_VARIABLE,
+    FOR_ANOTHER_HOST,
+    OUTSIDE_VALIDITY,
+    TrustStore,
+)
 from holdfast_common.protocol.stream import SDK_PORT_ADVICE
 
-SILENCE_HINT: Final = f"(if this is the port for Redis clients: {SDK_PORT_ADVICE})"
+SILENCE_HINT: Final = f"(does a firewall block the port?) (if this is the port for Redis clients: {SDK_PORT_ADVICE})"
 """The advice after a timeout. A Redis port does not respond to HELLO, because it waits for the end of a line."""
-_OUTSIDE_VALIDITY: Final = (9, 10)
-"""OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
-_FOR_ANOTHER_HOST: Final = (62, 64)
-"""OpenSSL's verification codes for a certificate that lacks the host name or the IP address."""
 
 
 def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
@@ -45,10 +48,14 @@ def explain_dial_error(error: Exception, tls: TrustStore | None) -> str:
     """Describe a connection error, and point to TLS if that is the likely cause."""
     if isinstance(error, ssl.SSLCertVerificationError):
         fix = f"set {CA_VARIABLE} to the CA's certificate file, or pass an SSLContext that trusts it as tls="
-        if error.verify_code in _OUTSIDE_VALIDITY:
+        if error.verify_code in OUTSIDE_VALIDITY:
             fix = "renew the certificate, or correct this machine's clock"
-        elif error.verify_code in _FOR_ANOTHER_HOST:
-            fix = "use a host that the certificate names, or add this one with 'holdfast certs --host'"
+        elif error.verify_code in FOR_ANOTHER_HOST:
+            fix = (
+                "use a host that the certificate names, or add this one with 'holdfast certs --add-host HOST "
+                "--cluster NAME --out EXISTING_DIR' and copy router.pem and its key to the routers; "
+                f"if this is a node's port: {SDK_PORT_ADVICE}"
+            )
         elif tls is not None and tls.reload_error:
             fix = tls.reload_error
         return f"TLS: the router's certificate cannot be verified: {error.verify_message} ({fix})"

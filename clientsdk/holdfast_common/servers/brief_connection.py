@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import ssl
+from collections.abc import Mapping
 from copy import copy
 from typing import Final
 
-from holdfast_common.protocol.errors import HoldfastError
+from holdfast_common.protocol._racing import join_failures
+from holdfast_common.protocol.errors import BadMessage, HoldfastError
 from holdfast_common.protocol.frames import DECODE_ERRORS, encode
 from holdfast_common.protocol.levels import SUPPORTED_LEVELS
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
-from holdfast_common.protocol.security.tls import Certificates, LinkTls
+from holdfast_common.protocol.security.tls import FOR_ANOTHER_HOST, OUTSIDE_VALIDITY, Certificates, LinkTls
 from holdfast_common.protocol.stream import Connection
 
 from .address_book import VERSION_MAX
@@ -96,3 +100,27 @@ async def connect_to_node(
         link.close()
         raise
     return link
+
+
+def describe_errors(errors: Mapping[str, Exception]) -> str:
+    """Return why each of these nodes has not responded, with hints."""
+    return join_failures(f"{address}: {_explain_error(error)}" for address, error in errors.items())
+
+
+def _explain_error(error: Exception) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        fix = "check --tls-ca: all machines need the same CA, such as the files from one run of 'holdfast certs'"
+        if error.verify_code in OUTSIDE_VALIDITY:
+            fix = "renew that node's certificate, or correct this machine's clock"
+        elif error.verify_code in FOR_ANOTHER_HOST:
+            fix = "is this a node's port, and does that node use a current node.pem for this cluster's name?"
+        return f"{error.verify_message} ({fix})"
+    if isinstance(error, BadMessage):
+        return f"{error} (is this a node, and has the cluster been upgraded?)"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused (is the node running?)"
+    if isinstance(error, ConnectionResetError):
+        return f"{str(error) or 'connection reset'} (if the cluster uses TLS, check --tls-cert, --tls-key and --tls-ca)"
+    if not str(error) or (isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ETIMEDOUT)):
+        return f"{str(error) or 'no response in time'} (is the machine up, and does its firewall allow this port?)"
+    return str(error)

@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 
 from holdfast_common.protocol.errors import (
-    BadMessage,
     Forbidden,
     Unauthenticated,
     Unavailable,
@@ -26,7 +25,7 @@ from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates
 
-from .brief_connection import CONNECTION_ERRORS, BriefConnection
+from .brief_connection import CONNECTION_ERRORS, BriefConnection, describe_errors
 from .formation import FormationFile
 from .links import resolve_all
 
@@ -96,8 +95,10 @@ async def fetch_formation(addresses: Sequence[str], token: JoinToken, tls: Certi
         raise Unavailable(f"the nodes belong to different clusters ({clusters}): stop those of the old one")
     if leaderless:
         return next(iter(leaderless.values()))
-    reason = "; ".join(f"{address}: {_explain(error)}" for address, error in sorted(errors.items()))
+    reason = describe_errors(errors)
     if errors and all(isinstance(error, _REFUSALS) for error in errors.values()):
+        if any(isinstance(error, Forbidden) for error in errors.values()):
+            reason += " (a router needs its token at every start, so create it with --ttl never)"
         raise Unauthenticated(reason)
     raise Unavailable(reason)
 
@@ -111,13 +112,3 @@ async def _request(address: str, token: JoinToken, tls: Certificates | None) -> 
         formation = _decode_credentials(await link.receive(Msg.CREDENTIALS))
     formation.check()
     return formation
-
-
-def _explain(error: Exception) -> str:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{error.verify_message} (check tls-ca, and the cluster's name in the certificates)"
-    if isinstance(error, BadMessage):
-        return f"{error} (is this a node, and has it been upgraded?)"
-    if isinstance(error, ConnectionResetError):
-        return f"{error} (if the cluster uses TLS, check tls-cert, tls-key and tls-ca)"
-    return str(error) or "no response in time"

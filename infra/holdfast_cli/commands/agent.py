@@ -321,7 +321,10 @@ def status(listen: Listen = None, as_json: Json = False) -> None:
     if as_json:
         print_json(report)
         return
-    print(f"agent {report['instance']} (pid {report['pid']}), up {report['uptime_s']:g} s, {report['tunnels']} SDKs")
+    clients = f"{report['tunnels']} SDKs"
+    if sys.stdout.isatty():  # Scripts rely on the released line.
+        clients = f"connections: {report['connections']} served, {report['tunnels']} forwarded"
+    print(f"agent {report['instance']} (pid {report['pid']}), up {report['uptime_s']:g} s, {clients}")
     for key in report["keys"]:
         key["merged"] = f"{key['merged'] / key['operations']:.0%}" if key["operations"] else "-"
         key["here"] = f"{key['granted_here'] / key['granted']:.0%}" if key["granted"] else "-"

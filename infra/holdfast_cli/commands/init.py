@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from holdfast_shard.founding.record import Record
 
 GROUPS = 2
+_REPLICAS = 3
 _GROUPS_RULE = "Plan one for every node that you will ever run."
 _GROUPS_ADVICE = (
     "plan one group for every node that you will ever run. If you do not know their number, plan one group for every "
@@ -50,7 +51,10 @@ def init(
     ] = None,
     out: Annotated[
         str | None,
-        typer.Option(metavar=_FILE, help="Record to create or continue. It has the keys. The default is CLUSTER.json."),
+        typer.Option(
+            metavar=_FILE,
+            help="Private file for the cluster's keys and layout (its record). The default is CLUSTER.json.",
+        ),
     ] = None,
     nodes: Annotated[
         str | None,
@@ -64,7 +68,10 @@ def init(
             metavar="N", help=f"Number of Raft groups that store locks. The default is {GROUPS}. {_GROUPS_RULE}"
         ),
     ] = None,
-    replicas: Annotated[int, typer.Option(metavar="N", help="Number of replicas in each group: 1, 3 or 5.")] = 3,
+    replicas: Annotated[
+        int | None,
+        typer.Option(metavar="N", help=f"Number of replicas in each group: 1, 3 or 5. The default is {_REPLICAS}."),
+    ] = None,
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="How long to wait without progress.")] = "60s",
     cluster: Annotated[str | None, typer.Option(metavar="NAME", help="Name of the cluster, as for a node.")] = None,
     join_token_file: Annotated[str | None, typer.Option(metavar=_FILE, help="File with the nodes' token.")] = None,
@@ -102,7 +109,7 @@ def init(
     """Found a cluster on running, empty nodes, and print its id and first two API keys as JSON.
 
     The command reads a node's settings, and returns when the cluster serves. After any failure, repeat it with the same
-    record. It never changes a node that belongs to a cluster.
+    --out. It never changes a node that belongs to a cluster: use 'holdfast cluster set' for other groups or replicas.
     """
     if backup is None and (closed_for is not None or rerun_windows):
         raise typer.BadParameter("--closed-for and --rerun-windows need --from")
@@ -115,6 +122,9 @@ def init(
     options |= {"tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca} | (
         {"plaintext": "true"} if plaintext else {}
     )
+    shape = {"--groups": groups, "--replicas": replicas, "--nodes": nodes}
+    given = [option for option, value in shape.items() if value is not None]
+    replicas = _REPLICAS if replicas is None else replicas
     require_server_packages()
     from holdfast_shard.founding.drafts import NewClusterDraft  # noqa: PLC0415 - needs the server extra
 
@@ -128,12 +138,13 @@ def init(
         def found(draft: Draft) -> Record:
             # asyncio.run would turn Ctrl-C into a cancellation, which does not interrupt the question of a restore.
             with asyncio.Runner() as runner:
-                work = _found(addresses, token, tls, path, draft=draft, timeout_s=timeout_s)
+                work = _found(addresses, token, tls, path, draft=draft, timeout_s=timeout_s, given=given)
                 return runner.get_loop().run_until_complete(work)
 
         if backup is None:
             record = found(NewClusterDraft(GROUPS if groups is None else groups, replicas))
-            note(_GROUPS_ADVICE)
+            if groups is None or groups < len(addresses):
+                note(_GROUPS_ADVICE)
             keys = {"api_key": record.api_key, "operator_key": record.operator_key}
             result: Mapping[str, object] = keys if record.api_key else {}  # The record of a restore has no keys.
         else:
@@ -169,7 +180,10 @@ def _read_settings(settings: Mapping[str, Any], nodes: str | None) -> tuple[list
     if (token := read_join_token(settings, NODE)) is None:
         file = settings["join_token_file"]
         cause = f"{file} is missing or empty" if file else "the setting join-token-file is missing"
-        raise SettingError(f"{cause}: the nodes and this command need the token that 'holdfast certs --cluster' writes")
+        raise SettingError(
+            f"{cause}: the nodes and this command need the token that 'holdfast certs --cluster' writes. If the "
+            "nodes already have one, copy it from there"
+        )
     files = [settings[name] for name in ("tls_cert", "tls_key", "tls_ca")]
     if all(files):
         return addresses, token, Certificates(TlsFiles(*files))
@@ -181,12 +195,20 @@ def _read_settings(settings: Mapping[str, Any], nodes: str | None) -> tuple[list
 
 
 async def _found(
-    addresses: list[str], token: JoinToken, tls: Certificates | None, path: Path, *, draft: Draft, timeout_s: float
+    addresses: list[str],
+    token: JoinToken,
+    tls: Certificates | None,
+    path: Path,
+    *,
+    draft: Draft,
+    timeout_s: float,
+    given: list[str],
 ) -> Record:
     from holdfast_shard.founding.procedure import Founding  # noqa: PLC0415 - needs the server extra
     from holdfast_shard.founding.record import RecordFile  # noqa: PLC0415 - needs the server extra
 
-    return await Founding(addresses, token, tls, RecordFile(path), draft, timeout_s=timeout_s, report=note).run()
+    store = RecordFile(path)
+    return await Founding(addresses, token, tls, store, draft, timeout_s=timeout_s, report=note, given=given).run()
 
 
 @contextlib.contextmanager

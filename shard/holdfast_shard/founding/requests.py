@@ -64,7 +64,10 @@ class NodeRequests:
         states = [result for result in results if not isinstance(result, Exception)]
         if len({state.identity for state in states if isinstance(state, Empty)}) > 1:
             raise FoundingError(f"{address} stands for several nodes: list the address of each node with --nodes")
-        return min(states, key=lambda state: isinstance(state, Empty)) if states else results[0]
+        if states:
+            return min(states, key=lambda state: isinstance(state, Empty))
+        # An address at which the node does not listen must not hide the error of the one at which it does.
+        return min(results, key=lambda error: isinstance(error, ConnectionRefusedError | TimeoutError))
 
     async def send(
         self, address: str, identity: str, messages: Iterable[SnapshotPiece | Found], on_sent: Callable[[int], object]

@@ -68,7 +68,8 @@ async def _found(
     if (remaining_s := before_s - time.time()) <= 0:
         raise TimeoutError
     tls = Certificates(TlsFiles(settings["tls_cert"], settings["tls_key"], settings["tls_ca"]))
-    founding = Founding(settings["join"].split(","), token, tls, store, draft, timeout_s=math.inf, report=_report)
+    addresses, given = settings["join"].split(","), ("--groups", "--replicas")
+    founding = Founding(addresses, token, tls, store, draft, timeout_s=math.inf, report=_report, given=given)
     async with asyncio.timeout(remaining_s):
         return await founding.run()
 

@@ -70,8 +70,9 @@ def parse_join_token(text: str, source: str = "the join token", *, cluster: str 
     form = "have the form hfj_CLUSTER_ID_SECRET"
     if cluster:
         raise InvalidArgument(
-            f"{source} must {form} or be at least {RANDOM_CHARS_MIN} random ASCII characters, got {got}: use the file "
-            "from 'holdfast certs', or the output of 'openssl rand -hex 32'"
+            f"{source} must {form} or be at least {RANDOM_CHARS_MIN} random ASCII characters, got {got}: copy the "
+            "other servers' token. For a new cluster, use the file from 'holdfast certs', or the output of "
+            "'openssl rand -hex 32'"
         )
     advice = "; a random string needs the setting cluster" if _RANDOM.fullmatch(text) else ""
     raise InvalidArgument(f"{source} must {form}, got {got}: create a token with 'holdfast node token'{advice}")

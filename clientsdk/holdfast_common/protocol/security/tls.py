@@ -34,6 +34,10 @@ ALPN: Final = "holdfast/1"
 CA_VARIABLE: Final = "HOLDFAST_CA"
 CERT_VARIABLE: Final = "HOLDFAST_CERT"
 CERT_KEY_VARIABLE: Final = "HOLDFAST_CERT_KEY"
+OUTSIDE_VALIDITY: Final = (9, 10)
+"""OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
+FOR_ANOTHER_HOST: Final = (62, 64)
+"""OpenSSL's verification codes for a certificate that lacks the host name or the IP address."""
 _READS_MAX: Final = 4
 _CA_FILE: Final = "CA file"
 

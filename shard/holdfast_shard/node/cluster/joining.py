@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,7 +20,7 @@ from holdfast_common.protocol.levels import SUPPORTED_LEVELS
 from holdfast_common.protocol.messages import Msg, NodeRecord
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates
-from holdfast_common.servers.brief_connection import CONNECTION_ERRORS
+from holdfast_common.servers.brief_connection import CONNECTION_ERRORS, describe_errors
 from holdfast_common.servers.formation import FormationError
 from holdfast_common.servers.links import resolve_all
 from holdfast_common.servers.logs import LogThrottle
@@ -189,23 +189,3 @@ async def send_join(request: JoinRequest, token: JoinToken, address: str, tls: C
     if joined.formation.name != token.cluster:
         raise WrongCluster(f"the node belongs to cluster {joined.formation.name}")
     return joined
-
-
-def describe_errors(errors: Mapping[str, Exception]) -> str:
-    """Return why each of these nodes has not responded, with hints."""
-    return "; ".join(f"{address}: {_explain_error(error)}" for address, error in errors.items())
-
-
-def _explain_error(error: Exception) -> str:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return (
-            f"{error.verify_message} (check --tls-ca; certificates from before nodes could join must be renewed once "
-            "with 'holdfast certs')"
-        )
-    if isinstance(error, BadMessage):
-        return f"{error} (is this a node, and has the cluster been upgraded?)"
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused (is the node running?)"
-    if isinstance(error, ConnectionResetError):
-        return f"{error} (if the cluster uses TLS, check --tls-cert, --tls-key and --tls-ca)"
-    return str(error) or "no response in time"

@@ -29,7 +29,7 @@ from holdfast_common.protocol.messages import Msg, Role, decode_hello, refusal_o
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates, any_node_name, peer_dns_names
 from holdfast_common.protocol.stream import Connection
-from holdfast_common.servers.brief_connection import CONNECTION_ERRORS
+from holdfast_common.servers.brief_connection import CONNECTION_ERRORS, describe_errors
 from holdfast_common.servers.connections import Acceptor, NewConnections, host_of
 from holdfast_common.servers.links import resolve_all
 from holdfast_common.servers.logs import LogThrottle
@@ -40,7 +40,7 @@ from holdfast_shard.raft.disk_errors import DiskError
 from .empty_directory import EmptyDirectory
 from .founding_messages import Empty, Found, Joining, decode_ask, decode_found
 from .join_messages import Joined, JoinRequest, is_final_refusal
-from .joining import IDENTITY_BYTES, JoinRefused, JoinSettings, describe_errors, join, send_join, store_joined
+from .joining import IDENTITY_BYTES, JoinRefused, JoinSettings, join, send_join, store_joined
 
 AWAITING_FILE: Final = "the node is waiting for its join token"
 AWAITING_CLUSTER: Final = "the node is empty, and waits for 'holdfast init' or for a running node of its cluster"
