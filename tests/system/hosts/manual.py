@@ -50,9 +50,9 @@ def holding(site: Site, agents: Sequence[int] = HOSTS, *programs: str) -> Iterat
 
 def use_cluster(site: Site, keys: dict[str, str]) -> None:
     """Try the cluster as the manual does, and keep its variables for later commands."""
-    _, trial = commands(DEPLOY, "Found the cluster")
+    (trial,) = commands(DEPLOY, "Check the cluster")
     site.environment |= {"HOLDFAST_API_KEY": keys["api_key"], "HOLDFAST_OPERATOR_KEY": keys["operator_key"]}
-    assert "locked" in site.run(trial)
+    assert site.run(trial).count("locked through") == len(HOSTS)
     site.environment |= dict(re.findall(r"(?m)^(HOLDFAST_\w+)=(.*)", site.run(f"{trial.splitlines()[0]}; env")))
 
 

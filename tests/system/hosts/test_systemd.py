@@ -57,7 +57,7 @@ def assert_secrets_are_separate(site: Site, host: int) -> None:
 
 def test_only_a_restore_loses_locks(site: Site, checkout: Path, wheels: Path) -> None:
     (install,), (certify,) = commands(DEPLOY, "Install"), commands(DEPLOY, "Prepare the files")
-    (start, _), (init, _) = commands(DEPLOY, "Start nodes and routers"), commands(DEPLOY, "Found the cluster")
+    (start, _), (init,) = commands(DEPLOY, "Start nodes and routers"), commands(DEPLOY, "Found the cluster")
     site.boot(checkout, install, {"/checkout": checkout, "/wheels": wheels})
     shutil.copy(checkout / "infra/systemd/holdfast.toml", site.home)
     site.run(certify + start + init)
@@ -72,7 +72,7 @@ def test_only_a_restore_loses_locks(site: Site, checkout: Path, wheels: Path) ->
             show = "systemctl show --value -p InvocationID holdfast-node holdfast-router"
             return {each for host in HOSTS for each in site.on(host, show).split()}
 
-        site.run(certify + start)  # This renews the certificates.
+        site.run(commands("docs/operations/tls.md", "Renew certificates")[0] + start)
         before = processes()
         site.run(*commands(DEPLOY, "Restart"))
         assert not before & processes()

@@ -6,13 +6,14 @@
 import json
 import os
 import shutil
+import subprocess
 import tomllib
 
 import pytest
 
 from tests.support.ports import free_addresses
 
-from .examples import BIN, ROOT, blocks, commands, run
+from .examples import BIN, ROOT, assert_shape, blocks, commands, outputs, run
 from .infra import replaced
 
 DEPLOY, SCALING, RECOVERY = (f"docs/operations/{name}.md" for name in ("deploy", "scaling", "recovery"))
@@ -28,16 +29,23 @@ def test_settings_on_the_page_equal_those_that_the_hosts_test_runs():
 def test_commands_found_extend_back_up_and_restore_a_cluster(deployment, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")
-    *nodes, router = free_addresses(5)
+    *nodes, router, stopped_router = free_addresses(6)
     (settings,) = blocks((ROOT / DEPLOY).read_text(), "toml")
     names = {f"host-{number}.example:7001": address for number, address in enumerate(nodes[:3], start=1)}
     (tmp_path / "holdfast.toml").write_text(replaced(settings, names | {'metrics = "[::]:7002"': ""}))
     run_node, run_router = commands(DEPLOY, "Start nodes and routers")[1].splitlines()
-    init, trial = commands(DEPLOY, "Found the cluster")
+    (init,), (trial,) = commands(DEPLOY, "Found the cluster"), commands(DEPLOY, "Check the cluster")
     url = trial.split()[1].removeprefix("HOLDFAST_URL=")
 
     def shell(script):
         return run(["sh", "-ec", script], os.environ)
+
+    def check_output(heading, script):
+        assert_shape(*outputs(DEPLOY, heading), shell(f"exec 2>&1\n{script}"))
+
+    def trial_of(*routers):
+        nth_router = f"$(echo {','.join(routers)} | cut -d, -f$n)"
+        return replaced(trial, {url: f"holdfasts://{','.join(routers)}", "host-$n.example:8420": nth_router})
 
     def start_node(number, command=run_node):
         deployment.start(f"node-{number}", *command.split()[1:], "--data", f"{number}", "--listen", nodes[number - 1])
@@ -47,13 +55,18 @@ def test_commands_found_extend_back_up_and_restore_a_cluster(deployment, tmp_pat
             start_node(number)
         deployment.start("router", *run_router.split()[1:], "--listen", router, "--http", "", "--grpc", "")
 
-    shell(*commands(DEPLOY, "Prepare the files"))
+    check_output("Prepare the files", *commands(DEPLOY, "Prepare the files"))
     start_servers()
-    keys = json.loads(shell(init))
+    check_output("Found the cluster", init)
+    keys = json.loads((tmp_path / "prod.json").read_text())
     variables = {"URL": f"holdfasts://{router}", "CA": "tls/authority.pem"}
     for name, value in (variables | {"API_KEY": keys["api_key"], "OPERATOR_KEY": keys["operator_key"]}).items():
         monkeypatch.setenv(f"HOLDFAST_{name}", value)
-    assert "locked" in shell(replaced(trial, {url: variables["URL"]}))
+    check_output("Check the cluster", trial_of(router, router, router))
+    # An operator's shell has no -e.
+    command = ["sh", "-c", trial_of(router, stopped_router, router)]
+    failed = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (failed.returncode, failed.stdout, stopped_router in failed.stderr) == (69, "locked through host-1\n", True)
 
     start_node(4, commands(SCALING, "Add a node")[0])
     assert deployment.address("node-4") == nodes[3]
