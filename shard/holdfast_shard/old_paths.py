@@ -104,6 +104,7 @@ OLD_PATHS: Final = {
     "holdfast_shard.node.slot_planning": "holdfast_shard.node.control.slot_plan",
     "holdfast_shard.node.status": "holdfast_shard.node.telemetry.status",
     "holdfast_shard.node.surroundings": "holdfast_shard.node.environment",
+    "holdfast_shard.node.telemetry.cpu_use": "holdfast_common.servers.telemetry.cpu_use",
     "holdfast_shard.node.tenant_metrics": "holdfast_shard.node.telemetry.tenant_metrics",
     "holdfast_shard.node.timing": "holdfast_shard.node.serving.timing",
     "holdfast_shard.node.use_reporter": "holdfast_shard.node.quotas",

@@ -300,7 +300,10 @@ class RouterMachine(Machine):
 
     async def _main(self, process: Process) -> None:
         router = Router(
-            self._formation, random_bytes=self.world.stream(f"draws of {process.name}").randbytes, join=self._join
+            self._formation,
+            random_bytes=self.world.stream(f"draws of {process.name}").randbytes,
+            join=self._join,
+            cpu=None,
         )
         self.router = router
         self._prepare(router)

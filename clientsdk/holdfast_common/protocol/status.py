@@ -127,6 +127,8 @@ class NodeStatus(msgspec.Struct):
     """The memory that the node has left, or None if it does not check that."""
     recorder: RecorderStatus | None = None
     """The node's recorder, or None if the node should have no copy of the history or does not report it."""
+    recent_cpu_cores: float | None = None
+    """The node's mean CPU use in the last ten seconds, or None if it has started since or does not report it."""
 
 
 class AdmissionStatus(msgspec.Struct):
@@ -168,6 +170,10 @@ class RouterStatus(msgspec.Struct):
     start_addresses_outdated: bool = False
     """Whether neither the router's formation nor its ``--join`` option has the address of a present node."""
     certificates_expiring: list[str] | None = None
+    cpu_cores: float | None = None
+    """The router's mean CPU use in the last five minutes, or None if it has started since or does not report it."""
+    recent_cpu_cores: float | None = None
+    """The router's mean CPU use in the last ten seconds, or None if it has started since or does not report it."""
 
 
 class ClusterStatus(msgspec.Struct):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 from typing import Final, Literal
 
 import msgspec
@@ -32,8 +33,6 @@ CLOCK_WRONG_S: Final = 1
 CPU_SHORT: Final = 0.8
 CERTIFICATE_DAYS: Final = 30
 """The warning period for servers before 0.6.0, which do not report when a certificate should have been renewed."""
-ROUTER: Final = 0
-"""The value that stands for the router in a list of node numbers."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -45,6 +44,8 @@ class Finding(msgspec.Struct, frozen=True):
     text: str
     nodes: tuple[int, ...] = ()
     group: int | None = None
+    router: str = ""
+    """The name of the router that a warning is about."""
 
 
 def find_problems(cluster: ClusterStatus) -> Iterator[Finding]:
@@ -128,22 +129,25 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
                     "Raft's protocol: see its log, and the runbook HoldfastRaftViolation"
                 )
                 yield Finding("violation", text, nodes, replica.group)
-        yield from _server_warnings(name, nodes, node)
+        yield from _server_warnings(name, node)
     replicas = replicas_of(cluster)
     for group, leader in sorted(cluster.leaders().items()):
         if left_s := math.ceil(replicas[group, leader].closed_ms / 1000):
             text = f"group {group} was restored, and grants nothing for another {left_s} s while old leases expire"
             yield Finding("closed", text, group=group)
+    slow = {node for finding in slow_disks.values() for node in finding.nodes}
+    if any(2 * len(slow.intersection(each.voters)) > len(each.voters) > 1 for each in replicas.values()):
+        yield Finding("disk", "most disks of a group are slow, so restart no node: holders could lose their locks")
     yield from find_cpu_shortage(cluster)
     yield from (Finding("zone", text) for text in cluster.zone_warnings)
-    yield from _server_warnings("the router", (ROUTER,), cluster.router)
+    yield from _server_warnings("the router", cluster.router)
     if cluster.unlisted_routers:
         text = f"the nodes run an earlier release, so other routers are not shown ({cluster.unlisted_routers} running)"
         yield Finding("partial", text)
     for router in cluster.routers[1:]:
         if router.up and not router.reported:
             yield Finding("partial", f"router {router.name} runs an earlier release, so its figures are missing")
-        yield from _server_warnings(f"router {router.name}", (), router)
+        yield from _server_warnings(f"router {router.name}", router)
 
 
 def describe_recorder(node: int, recorder: RecorderStatus) -> str:
@@ -184,29 +188,40 @@ def _describe_memory(memory: MemoryStatus) -> str:
 
 
 def find_cpu_shortage(cluster: ClusterStatus) -> Iterator[Finding]:
-    """Yield the leaders of shard groups that have used most of a core for minutes. A node cannot use a second one."""
+    """Yield the routers and the leaders of shard groups that have used most of their one core for minutes."""
+    for router in cluster.routers:
+        if shortage := _describe_cpu_shortage(router):
+            text = f"router {router.name} {shortage}, so add routers (the setting processes, or further machines)"
+            yield Finding("cpu", text, router=router.name)
     pools, leaders = cluster.pool_names(), cluster.leaders()
     for node in cluster.nodes:
-        if node.cpu_cores is None or node.cpu_cores <= CPU_SHORT:
+        if not (shortage := _describe_cpu_shortage(node)):
             continue
         groups = [group for group, leader in leaders.items() if leader == node.node and group != META_GROUP]
         if names := sorted({pools.get(group, DEFAULT_POOL_NAME) for group in groups}):
             text = (
-                f"node {node.node} leads groups of pool{'s' * (len(names) > 1)} {', '.join(names)} and is short of "
-                f"CPU: it has used {100 * node.cpu_cores:.0f} % of a core for {CPU_WINDOW_S // 60} minutes, "
+                f"node {node.node} leads groups of pool{'s' * (len(names) > 1)} {', '.join(names)} and {shortage}, "
                 "so add nodes (the setting processes, or further machines), and keep at least one group for every node"
             )
             yield Finding("cpu", text, (node.node,))
 
 
-def _server_warnings(name: str, nodes: tuple[int, ...], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
+def _describe_cpu_shortage(server: NodeStatus | RouterStatus) -> str:
+    if server.cpu_cores is None or server.cpu_cores <= CPU_SHORT:
+        return ""
+    return f"is short of CPU: it has used {100 * server.cpu_cores:.0f} % of a core for {CPU_WINDOW_S // 60} minutes"
+
+
+def _server_warnings(name: str, server: NodeStatus | RouterStatus) -> Iterator[Finding]:
+    nodes, router = ((server.node,), "") if isinstance(server, NodeStatus) else ((), server.name)
+    finding = partial(Finding, nodes=nodes, router=router)
     if server.loop_late_ms and (late_ms := server.loop_late_ms[1]) > SLOW_LOOP_MS:
-        yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", nodes)
+        yield finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)")
     if isinstance(server, RouterStatus) and server.start_addresses_outdated:
         text = f"{name} may find no node after a restart: set its --join option to the addresses of present nodes"
-        yield Finding("addresses", text, nodes)
+        yield finding("addresses", text)
     for error in server.certificate_errors:
-        yield Finding("certificate", f"{name} keeps its previous certificates: {error}", nodes)
+        yield finding("certificate", f"{name} keeps its previous certificates: {error}")
     expiring = server.certificates_expiring
     for file, end in server.certificates.items():
         left_s = end - time.time()
@@ -214,7 +229,7 @@ def _server_warnings(name: str, nodes: tuple[int, ...], server: NodeStatus | Rou
             verb = "expires" if left_s > 0 else "expired"
             hour = time.strftime(" at %H:%M UTC", time.gmtime(end)) if abs(left_s) < 86400 else ""
             text = f"{name} has a certificate that {verb} on {format_date(end)}{hour}: replace {file}"
-            yield Finding("certificate", text, nodes)
+            yield finding("certificate", text)
 
 
 def replicas_of(cluster: ClusterStatus) -> dict[tuple[int, int], GroupStatus]:

@@ -167,7 +167,7 @@ def _faults(findings: Sequence[Finding], at_ms: int) -> Iterator[Event]:
     texts: dict[tuple[str, str], list[str]] = {}
     for each in findings:
         if each.group is None:
-            subject = " ".join(map(str, each.nodes)) or each.text
+            subject = " ".join(map(str, each.nodes)) or each.router or each.text
         else:
             subject = "meta" if each.group == META_GROUP else "groups"
         texts.setdefault((each.kind, subject), []).append(each.text)

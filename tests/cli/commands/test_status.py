@@ -127,6 +127,41 @@ def test_leader_that_is_short_of_cpu_is_a_warning(
     assert "warning: node 1 leads groups of pool default and is short of CPU: it has used 87 % of a core" in said
 
 
+def test_router_that_is_short_of_cpu_is_a_warning(monkeypatch, capfd):
+    routers = [RouterStatus("a:1", name="a:1", cpu_cores=0.8), RouterStatus("b:1", name="b:1")]
+    given = replace(cluster(9), router=routers[0], routers=routers)
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    routers[0].cpu_cores, routers[1].cpu_cores = 0.81, 0.97
+    code, said = told_of(given, monkeypatch, capfd)
+    assert (code, said.count("so add routers")) == (0, 2)
+    assert "warning: router b:1 is short of CPU: it has used 97 % of a core for 5 minutes" in said
+    assert "cpu" not in str(redact_for_tenants(msgspec.to_builtins(given)))
+
+
+@pytest.mark.parametrize("options", [[], ["--details"]])
+def test_only_a_terminal_gets_the_column_of_cpu_use(options, monkeypatch, capfd):
+    given = large_status()
+    given.nodes[0].recent_cpu_cores = 0.42
+    given.routers[-1].recent_cpu_cores, given.routers[-1].cpu_cores = 0.7, 0.65
+    told_of(given, monkeypatch, capfd)
+    run_program(["status", *options])
+    assert "CPU" not in capfd.readouterr().out
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    run_program(["status", *options])
+    lines = capfd.readouterr().out.splitlines()
+    assert [line.startswith(("node 1 ", "10.0.0.1 ")) for line in lines if line.endswith("42% / -")] == [True]
+    assert ["db3" in line for line in lines if line.endswith("70% / 65%")] == [True]
+
+
+def test_slow_majority_of_disks_warns_against_restarts(monkeypatch, capfd):
+    given = cluster(9)
+    given.nodes[0].groups[0].voters = [1, 2, 3]
+    for node, warns in zip(given.nodes, (False, True), strict=True):
+        node.sync_ms = (1, 101)
+        code, said = told_of(given, monkeypatch, capfd)
+        assert (code, "restart no node" in said) == (0, warns)
+
+
 LARGEST = {"shop": 300 << 20, "mail": 3 << 19, "blog": 1 << 20}
 SHORTAGE = (
     "warning: node 2 is short of memory, with room for 40 MiB; "

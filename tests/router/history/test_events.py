@@ -82,9 +82,9 @@ def only_node() -> NodeStatus:
     return NodeStatus(1, up=True, groups=[GroupStatus(1, "leader", 1, 1, ready=True, commit=9, applied=9)])
 
 
-def observer_of(node: NodeStatus, world: World) -> Observer:
+def observer_of(node: NodeStatus, world: World, *routers: RouterStatus) -> Observer:
     async def status() -> Any:
-        return msgspec.to_builtins(ClusterStatus(RouterStatus("r:1"), [node], whole=True))
+        return msgspec.to_builtins(ClusterStatus(RouterStatus("r:1"), [node], whole=True, routers=list(routers)))
 
     record, router = SimpleNamespace(groups=[], nodes=[]), SimpleNamespace(identity="x", state=RouterState.UP)
     directory: Any = SimpleNamespace(cluster_clock=world.store, record=record, is_confirmed=True, restored_ms=0)
@@ -104,11 +104,13 @@ async def test_router_that_reaches_no_node_records_an_outage_of_the_service(worl
     assert [(each.is_total, each.to_ms) for each in downtimes] == [(True, world.store.time_ms)]
 
 
-async def test_leader_that_is_short_of_cpu_is_one_event(world: World) -> None:
-    leader = only_node()
-    observer = observer_of(leader, world)
+@pytest.mark.parametrize("role", ["leader", "router"])
+async def test_server_that_is_short_of_cpu_is_one_event(role: str, world: World) -> None:
+    leader, router = only_node(), RouterStatus("r:1", name="r:1")
+    observer = observer_of(leader, world, router)
+    server = leader if role == "leader" else router
     for cores in (None, 0.85, 0.95, 0.5):
-        leader.cpu_cores = cores
+        server.cpu_cores = cores
         world.store.time_ms += ROUND
         await observer.observe()
     assert [each for each in await world.summary() if each[0] == "cpu"] == [("cpu", 2, 4)]

@@ -12,12 +12,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+from holdfast_common.servers.telemetry import cpu_use
 from holdfast_shard.__main__ import main
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.node.cluster.old_copies import WriteNumbers
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.memory_gauge import Memory, MemoryGauge
-from holdfast_shard.node.telemetry import cpu_use
 from holdfast_shard.raft import append_file
 from holdfast_shard.raft.elections import Elections
 from holdfast_shard.raft.log import Durability

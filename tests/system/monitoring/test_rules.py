@@ -173,6 +173,16 @@ CASES = [
             'holdfast_group_leading{instance="2",group="0"}': gauge(1, 1),
         },
     ),
+    (
+        "RouterShortOfCpu",
+        240,
+        120,
+        {
+            f'process_cpu_seconds_total{{{ROUTER},instance="busy"}}': counter(12, 30),
+            f'process_cpu_seconds_total{{{ROUTER},instance="burst"}}': "0+15x19 315+30x3 420+15x55",
+            f'process_cpu_seconds_total{{{NODE},instance="node"}}': counter(12, 30),
+        },
+    ),
     ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
     ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),
     ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.sources import ROOT
 
 from .watched import PATIENCE_S, WatchedCluster, eventually
 
@@ -39,6 +40,20 @@ def test_alerts_fire_when_quorum_is_lost(cluster: WatchedCluster) -> None:
         assert cluster.get(f"{cluster.http_url}/readyz").status_code == 503
     cluster.status_says(0)
     eventually(lambda: cluster.get(f"{cluster.http_url}/readyz?whole=1").is_error)
+
+
+def test_alert_fires_for_router_that_is_short_of_cpu(cluster: WatchedCluster) -> None:
+    switch = cluster.root / "busy router"
+    with pytest.MonkeyPatch.context() as patch:
+        arguments = [f"{__package__}.busy_router", str(switch), *cluster.router.arguments]
+        patch.setattr(cluster.router, "arguments", arguments)
+        patch.chdir(ROOT)
+        cluster.restart_router()
+    with cluster.expecting("HoldfastRouterShortOfCpu"):
+        switch.touch()
+        cluster.fires("HoldfastRouterShortOfCpu")
+        cluster.status_says(0, "is short of CPU", "so add routers")
+        switch.unlink()
 
 
 def test_router_service_is_one_target_and_alerts_name_its_hung_or_crashing_process(cluster: WatchedCluster) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast_common.protocol.limits import CPU_WINDOW_S
 from holdfast_common.servers.health import CPU_SHORT
-from holdfast_shard.node.telemetry.cpu_use import SAMPLE_EVERY_S, CpuUse
+from holdfast_common.servers.telemetry.cpu_use import SAMPLE_EVERY_S, CpuUse
 
 
 async def test_cpu_use_is_the_mean_of_a_whole_window() -> None:

@@ -1,4 +1,4 @@
-"""Measures how much of a core a node has used lately."""
+"""Measures how much of a core a node or a router has used lately."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class CpuUse:
         self._timer = asyncio.get_running_loop().call_later(SAMPLE_EVERY_S, self.sample)
 
     def cores(self) -> float | None:
-        """Return the mean over ``CPU_WINDOW_S``, or None until the node has run that long."""
+        """Return the mean over ``CPU_WINDOW_S``, or None until the server has run that long."""
         return self._mean(CPU_WINDOW_S // SAMPLE_EVERY_S)
 
     def recent_cores(self) -> float | None:
