@@ -30,7 +30,10 @@ async def download_days(operations: Operations, caller: Caller, request: ListUsa
         page = await retry_throttled(partial(operations.administer, caller, request), THROTTLED_WAIT_S)
         assert isinstance(page, UsageDayList)
         if (count := count + len(page.days)) > DAYS_MAX:
-            raise InvalidArgument(f"a download must have at most {DAYS_MAX} rows: use 'holdfast usage --since --csv'")
+            raise InvalidArgument(
+                f"a download must have at most {DAYS_MAX} rows: choose fewer days, or use a command such as "
+                "'holdfast usage --since 31d --csv'"
+            )
         await loop_turns().wait(caller.tenant, 1 + len(page.days) // ROWS_PER_COST, Lane.BULK)
         rows.append(csv_rows(page.days))
         if not page.cursor:

@@ -81,8 +81,8 @@ async def run(cluster: LocalCluster, seconds: float, everything: Path | None) ->
             session = await enter(client.session(metadata=f"scheduler-{number}"))
             await session.lock(f"partitions/{number}").acquire()
         await clients[0].offer(*(f"emails/{number}" for number in range(12)), "exports/2026-q3", "exports/2026-q4")
-        await enter(clients[1].claim_any(prefix="emails/"))
-        await enter(clients[1].once("jobs/rollup", every=3600))
+        await enter(clients[0].claim_any(prefix="emails/"))
+        await enter(clients[0].once("jobs/rollup", every=3600))
         async with clients[0].once("jobs/billing", every=86400):
             await enter(clients[0].election("scheduler").campaign("10.0.0.7:8080", handle_sigterm=False))
         await run_troubled_jobs(await enter(holdfast.connect(cluster.url, shop.api_key, process=PROCESSES[0])))
@@ -137,7 +137,7 @@ def visit(
         browser.one("article")
         for page in (
             *("overview", f"lock?name={HOT}", "locks", "contention", "sessions", "traces", f"trace?id={trace_id}"),
-            *("quotas", "usage", "keys", "audit", "jobs", "queues", "connections", "losses", "period"),
+            *("quotas", "usage", "keys", "audit", "jobs", "queues", "connections", "losses", "period", "deadlocks"),
         ):
             take(page)
         take("overview?range=1h", "-hour")
@@ -166,7 +166,6 @@ def visit(
 
 
 def save(browser: Browser, width: int, file: Path) -> None:
-    browser.execute_script("document.querySelector('[aria-current]').scrollIntoView({inline: 'center', block: 'end'})")
     height = min(browser.execute_script("return document.body.offsetHeight"), HEIGHT_MAX)
     clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
     shot = browser.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip, "captureBeyondViewport": True})

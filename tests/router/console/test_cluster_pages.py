@@ -150,7 +150,7 @@ def test_pools_appear_once_there_are_several(served: Served, browser: Browser, m
         pooled = Served(cluster, served.http, "")
         pooled.admin("pool.create", name="east", groups=2)
         browser.open("cluster")
-        browser.one("main p", "2 lock groups in pool east")
+        browser.one("main p", "2 shard groups in pool east")
         browser.one("main p", "The cluster has settled")
         assert column(browser, "Groups and their replicas", "Pool") == ["", "default", "east", "east"]
         check_accessible(browser)

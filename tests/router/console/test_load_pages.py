@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast_router.console.health import Health
+
 from .browser import Browser, needs_browser
 from .conftest import Served, Visitor
 from .test_cluster_pages import column
@@ -84,3 +86,21 @@ def test_cluster_page_shows_the_load_and_a_dash_for_what_is_unknown(
         assert rate_at(990, 40, pid=2) == DASH, "the page was hidden"
         assert column(browser, "Servers", "CPU")[:2] == [f"42 % / {DASH}", f"{DASH} / 0 %"]
         assert column(browser, "Servers", "SDK / other clients")[2:] == ["1,200 / 3", f"0 / {DASH}", DASH]
+
+
+def test_cluster_page_shows_the_cpu_use_of_routers_and_marks_the_busy_one(
+    served: Served, browser: Browser, visitor: Visitor
+) -> None:
+    visitor.sign_in(served.cluster.operator_key)
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("cluster")
+    browser.until(lambda: "%" in column(browser, "Servers", "CPU")[2])
+    page = visitor.get("/console/cluster").json()
+    router = page["routers"][0] | {"recent_cpu_cores": 0.9, "cpu_cores": 0.8}
+    older = {"name": "older", "address": "b:1", "up": True, "reported": True}
+    page["routers"] = [router, router | {"name": "busy", "cpu_cores": 0.95}, older]
+    with browser.answering("/console/cluster", page | Health().check(page, 0)):
+        browser.hurry()
+        browser.one("main .warn li", "Router busy is short of CPU")
+        assert column(browser, "Servers", "CPU")[2:] == ["90 % / 80 %", "90 % / 95 %", f"{DASH} / {DASH}"]
+        assert browser.texts("[data-title=CPU] .warn") == ["90 % / 95 %"]

@@ -25,6 +25,16 @@ from .conftest import ODD_NAMES, Served, Visitor
 
 pytestmark = needs_browser
 
+MISPLACED = """
+    const all = (selector) => [...document.querySelectorAll(selector)];
+    const top = (one) => one.getBoundingClientRect().top;
+    return [
+        ...all("summary .own").filter((one) => top(one) - top(one.closest("summary")) > 8),
+        ...all("thead *, .matrix td, .part").filter((one) => getComputedStyle(one, "::before").content !== "none"),
+        ...all("nav a").filter((one) => one.getBoundingClientRect().right > innerWidth),
+    ].map((one) => one.outerHTML)"""
+"""A script that finds names a line below their markers, repeated column titles, and tabs outside the screen."""
+
 
 @pytest.mark.parametrize(("size", "theme"), [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone, dark"])
 def test_every_page_is_accessible_and_fits_the_screen(
@@ -46,6 +56,7 @@ def test_every_page_is_accessible_and_fits_the_screen(
             found[f"{len(found)}: {page}"] = browser.violations()
             wide = browser.execute_script("return document.documentElement.scrollWidth") - size[0]
             assert wide <= 0, f"{page} is wider than the screen"
+            assert browser.execute_script(MISPLACED) == [], page
 
     with served.waiting(name, 1):
         browser.until(lambda: served.admin("lock.show", tenant="shop", name=name)["waiters"])
@@ -53,9 +64,11 @@ def test_every_page_is_accessible_and_fits_the_screen(
         assert browser.texts("h2") == ["Queue", "Marks", "History"]
     check("sessions", "traces", f"trace?id={trace_id}")
     browser.one("summary", "lock queue")
+    assert browser.execute_script(MISPLACED) == []
     check("quotas", "usage", "audit", "locks?prefix=nothing", "keys")
     browser.press("Create key")
     found["dialog"] = browser.violations()
+    assert browser.execute_script("return arguments[0].scrollWidth <= arguments[0].clientWidth", browser.one("dialog"))
     browser.press("Cancel")
     browser.press("Sign out")
     browser.one("input[type=password]")
@@ -63,6 +76,15 @@ def test_every_page_is_accessible_and_fits_the_screen(
     browser.sign_in(served.cluster.operator_key)
     check("cluster", "tenants", "usage", "traces", "overview?tenant=shop")
     assert {page: violations for page, violations in found.items() if violations} == {}
+
+
+def test_dialog_warns_only_of_a_key_that_reads_all_tenants(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.cluster.operator_key)
+    for page, warns in (("keys", True), ("keys?tenant=shop", False)):
+        browser.open(page)
+        browser.press("Create key")
+        assert ("can read all tenants" in browser.one("dialog").text) == warns
+        browser.press("Cancel")
 
 
 def test_special_characters_in_lock_names_are_escaped_and_linked(served: Served, browser: Browser) -> None:
@@ -185,12 +207,12 @@ def test_lock_page_shows_holders_waiters_and_marks(served: Served, browser: Brow
         assert not {"Usage", "Sessions"} & set(browser.texts("nav a"))
         browser.open("contention")
         (row,) = browser.rows("Contended locks")
-        assert (row["Waiting"], row["Waits"], row["Holder"]) == ("2", "2", "host-1<b>editor</b> at 127.0.0.1")
+        assert (row["Waiting"], row["Waits"], row["Holder"]) == ("2", "2", "host-1key <b>editor</b> at 127.0.0.1")
         browser.open(page)
         (row,) = browser.rows("Holders")
-        assert row["Process, key and address"] == f"{local_process()} <b>editor</b> at 127.0.0.1"
+        assert row["Process, key and address"] == f"{local_process()} key <b>editor</b> at 127.0.0.1"
         assert row["Mode"] == "exclusive, tree"
-        assert [row["Process, key and address"] for row in browser.rows("Queue")] == ["first at 127.0.0.1"] * 2
+        assert [row["Process, key and address"] for row in browser.rows("Queue")] == ["key first at 127.0.0.1"] * 2
         assert [(row["Mark"], row["Value"]) for row in browser.rows("Marks")] == [("gate", "42")]
         assert browser.texts("main button") == []
 

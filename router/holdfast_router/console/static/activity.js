@@ -60,7 +60,7 @@ function useCharts(found, quotas) {
   const used = (name, at) => ({ name, kind: "main", values: found.used.map((amounts) => amounts?.[at] ?? null) });
   const locks = used("locks", 0);
   const hasMarks = found.held_quota.some((value, at) => value > locks.values[at]);
-  const withMarks = hasMarks ? [{ name: "with marks", kind: "other", values: found.held_quota }] : [];
+  const withMarks = hasMarks ? [{ name: "quota used", kind: "other", values: found.held_quota }] : [];
   return [
     { title: "Locks held", unit: COUNT, series: [...withMarks, locks], limit: quotas.held },
     { title: "Waiting for a lock", unit: COUNT, series: [used("Waiting", 1)], limit: quotas.waiters },

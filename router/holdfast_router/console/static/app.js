@@ -136,7 +136,7 @@ async function open() {
     const isFirst = app.dataset.page !== location.hash;
     draw(page, scope, loaded, problem);
     if (isFirst) {
-      document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+      window.scrollTo(0, 0);
       if (app.dataset.page !== undefined) document.querySelector("h1").focus();
       app.dataset.page = location.hash;
     }
@@ -220,14 +220,15 @@ function summary(scope) {
   const { used, held_quota, tenant, recent, has_rates, coverage } = scope.activity;
   const { refused = null, timeouts = null } = has_rates ? summed(recent) : {};
   // Marks are not locks, but they use the same quota.
-  const share = (value, counted, limit) => `${counted > value ? ` + ${about(counted - value)} marks,` : ""} of ${about(limit)}`;
+  const marks = (count) => count > 0 && h("dd", {}, h("small", {}, `+ ${about(count)} for offers, jobs, gates`));
   const figure = (name, value, limit, kind, counted = value) =>
     h(
       "div",
       { class: kind },
       h("dt", {}, name),
-      h("dd", {}, h("strong", {}, value === null ? "–" : number(value)), limit && h("small", {}, share(value, counted, limit))),
+      h("dd", {}, h("strong", {}, value === null ? "–" : number(value)), limit && h("small", {}, ` of ${about(limit)}`)),
       limit && value !== null && h("dd", {}, bar(counted, limit)),
+      value !== null && marks(counted - value),
     );
   const [held, waiting, sessions] = used ?? [null, null, null];
   const figures = [
@@ -293,7 +294,7 @@ function signIn(why = "") {
         h("button", { class: "primary" }, "Sign in"),
       ),
       h("p", { class: "hint" }, h("code", {}, "holdfast up"), " prints a key for its cluster. For other clusters, an administrator of " +
-        "your tenant can create a key with ", h("code", {}, "holdfast key create NAME --role read"), "."),
+        "your tenant can create a key with this command: ", h("code", {}, "holdfast key create NAME --tenant TENANT --role read")),
     ),
   );
   document.querySelector("input").focus();

@@ -38,8 +38,8 @@ function changes({ before, after }) {
 /** Return the key that performed an action. Its id distinguishes keys with the same name. */
 function actorOf({ actor, address }) {
   if (!actor.key) return actor.tenant || "–";
-  const details = [actor.key_name && `key ${actor.key}`, actor.tenant, address].filter(Boolean);
-  return [own(actor.key_name || actor.key), h("small", {}, ` ${details.join(", ")}`)];
+  const details = [actor.key_name && `id ${actor.key}`, actor.tenant, address].filter(Boolean);
+  return ["key ", own(actor.key_name || actor.key, { class: "own all" }), h("small", { class: "below" }, ` ${details.join(", ")}`)];
 }
 
 const targetOf = ({ action, target, target_tenant }) => [

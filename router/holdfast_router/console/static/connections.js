@@ -63,7 +63,8 @@ export const connections = {
         !me.operator && (me.role !== "admin" || me.prefix !== "") && " Only administrators can see the connections of other keys.",
       ),
       hint(
-        "An agent's row has the agent's own version. For the versions of its processes, run ", h("code", {}, "holdfast agent status"),
+        "An agent's row has the agent's own version. For the versions of its processes, run ",
+        h("code", {}, "holdfast agent status --listen SOCKET --json"),
         " on its machine. Routers of 0.8 or earlier report no versions.",
       ),
     ];

@@ -110,7 +110,7 @@ export const keys = {
       .map((one) => ({ key: one.key, cells: [idOf(scope, one.key), ...useOf(one)] }));
     return [
       expiryWarning(scope, tenant),
-      isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope) }, "Create key …"),
+      isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope, tenant) }, "Create key …"),
       sortable(scope, "API keys", columns, rows, "This tenant has no API keys. It needs a key to use the service.", {
         order: { by: "created_ms" },
       }),
@@ -120,9 +120,11 @@ export const keys = {
   },
 };
 
-async function create(scope) {
+async function create(scope, tenant) {
   const given = await askFor({
     title: "Create an API key",
+    text: tenant.id === "operator" &&
+      h("p", { class: "note warn" }, "This key can read all tenants. To create a key for one tenant, open that tenant first."),
     fields: [
       field("Name", h("input", { name: "name", maxlength: 100, required: true })),
       field("Role", h("select", { name: "role" }, options("locks", ROLES))),

@@ -89,7 +89,8 @@ function marks(lock) {
       MARKS[one.kind],
     ],
   }));
-  return panel("Marks", table("Marks", [["Mark", "aligned"], ["Value", "figure"], ["Kept for", "figure"], ["Meaning"]], rows, ""));
+  const columns = [["Mark", "aligned"], ["Value", "figure"], ["Kept for", "figure"], ["Meaning"]];
+  return panel("Marks", hint("A mark is a value that stays with this name, even while the lock is free."), table("Marks", columns, rows, ""));
 }
 
 function endedHolds(scope, past) {

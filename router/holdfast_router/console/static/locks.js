@@ -17,7 +17,7 @@ export const origin = (one) =>
 
 /** Return the key and address of a holder or waiter. A cluster below level 4 does not record them. */
 export const caller = (one) =>
-  one.key && [own(one.key_name || one.key, { class: "own all", title: `Key ${one.key}` }), ` at ${one.address}`];
+  one.key && ["key ", own(one.key_name || one.key, { class: "own all", title: `Key ${one.key}` }), ` at ${one.address}`];
 
 export const heldFor = ({ holders: [first] }) => first && elapsed(first.held_ms);
 
@@ -103,12 +103,12 @@ export const locks = {
         lock.holders[0] && origin(lock.holders[0]),
         heldFor(lock),
         lock.waiters ? number(lock.waiters) : "",
-        [...(lock.holders.some((one) => one.tree) ? ["tree"] : []), ...lock.marks.map((one) => one.kind)].join(", "),
+        [...(lock.holders.some((one) => one.tree) ? ["tree"] : []), ...lock.marks.map(({ kind }) => (kind === "window" ? "job" : kind))].join(", "),
       ],
     }));
     const columns = [
       [sorting(scope, "Name", "name"), "wide sorts"], ["Owner"], ["Process, key and address"], [sorting(scope, "Held for", "age"), "figure sorts"],
-      ["Waiting", "figure"], ["Tree, marks"],
+      ["Waiting", "figure"], ["Used as"],
     ];
     let empty = "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
     if (prefixOf(scope)) empty = "No locks with this prefix are in use.";

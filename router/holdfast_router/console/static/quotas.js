@@ -48,7 +48,7 @@ export const quotas = {
       chart && [rangeChoice(scope, "quotas", range), chartNotice(chart)],
       quotaTable(scope.activity, range),
       hint("The rate is also charged for lists, notifications and large reads, so its use can exceed the number of your operations. " +
-        "Marks, such as offers and the windows of jobs, count as held locks here. A session counts once, however many groups it uses. " +
+        "Offers of work, records of jobs' runs and fencing gates count as held locks here. A session counts once, however many groups it uses. " +
         "Peaks are measured every 10 seconds by default, so a shorter burst shows only in the refusals that it causes."),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];

@@ -7,7 +7,7 @@ import { cursorOf, nameOf, origin, pager, prefixOf, search } from "./locks.js";
 import { sortable } from "./sorting.js";
 
 const DATE_MS_MAX = 8.64e15;
-const dated = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
+const dated = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long", hourCycle: "h23" });
 
 /** The label and the class of each outcome, starting with the worst. */
 const OUTCOMES = {
@@ -115,7 +115,7 @@ export const jobs = {
       search(scope, "jobs", { troubled: scope.params.troubled }),
       gaps(page),
       !page.has_outcomes &&
-        h("p", { class: "note" }, "A cluster below level 6 does not record outcomes, and forgets a job that stops running: run 'holdfast upgrade'."),
+        h("p", { class: "note" }, "A cluster below level 6 does not record outcomes, and forgets a job that stops running: the operator must run 'holdfast upgrade'."),
       jobCounts(scope, page),
       list(scope, page, "Jobs", JOB_COLUMNS, rows, hasGaps(page) ? "None was found." : none, { by: "trouble", descending: true }),
       hint("A job is overdue when its next run is more than five minutes late, or more than one period if that is shorter. It stays " +

@@ -75,9 +75,9 @@ function totals(scope, found) {
   return [
     incomplete(...all),
     restored_ms > 0 && h("p", { class: "note" }, `The cluster was restored from a backup, which set these totals back (${absolute(restored_ms)}).`),
-    scope.tenant ? ofOne(scope, found) : panel("Totals", ofAll(scope, found)),
-    hint("Totals cover a tenant's whole life, and a restore sets them back. For billing, use the days. Hand-overs are counted since " +
-      "each node's last restart."),
+    scope.tenant ? ofOne(scope, found) : panel("Totals since each tenant was created", ofAll(scope, found)),
+    hint("Totals cover a tenant's whole life, and a restore sets them back. For billing, use the usage by day. A hand-over is the time " +
+      "from a release to the next waiter's grant. Hand-overs are counted since each node's last restart."),
   ];
 }
 
@@ -94,7 +94,9 @@ export const usage = {
     return { ...found, days };
   },
   view: (scope, found) => [
-    scope.tenant ? byDay(scope, found.days) : panel("Usage of all tenants by day", dayChoice(scope)),
+    scope.tenant
+      ? byDay(scope, found.days)
+      : panel("Export", hint("The file has a row for each tenant and day of the chosen period."), dayChoice(scope)),
     note(found) || totals(scope, found),
   ],
 };
