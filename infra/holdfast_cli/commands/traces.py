@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated
 
 import typer
 
 from holdfast_cli.durations import Since, Until, parse_range_ms, parse_seconds
 from holdfast_cli.exits import Exit
-from holdfast_cli.output import Json, format_duration, format_time, note, print_json, print_rows
+from holdfast_cli.output import Json, format_duration, format_time, note, print_json
+from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.traces import TRACES_SHOWN_MAX, SpanDetail, TraceDetail, TraceFilter, TraceOrder
 
 from ._parameters import Prefix
@@ -72,15 +74,16 @@ def traces(
 
 def _print_traces(found: list[TraceDetail]) -> None:
     columns = ("tenant", "time", "request", "name", "outcome", "took", "trace", "holder")
+    digits = 8 if sys.stdout.isatty() else None  # --id needs no more.
     rows = [
         (
             each.tenant, format_time(each.at_ms), each.name, each.lock or "-", each.outcome or "-",
-            format_duration(each.took_ms), each.trace_id, each.holder or "-",
+            format_duration(each.took_ms), each.trace_id[:digits], each.holder or "-",
         )
         for each in found
     ]  # fmt: skip
     first = 0 if len({each.tenant for each in found}) > 1 else 1
-    print_rows(columns[first:], [row[first:] for row in rows])
+    print_fitted(columns[first:], [row[first:] for row in rows], ("request", "time", "outcome"))
 
 
 def _print_spans(spans: list[SpanDetail]) -> None:
@@ -93,4 +96,4 @@ def _print_spans(spans: list[SpanDetail]) -> None:
             "  " * depths[-1] + span.name, f"{span.service} {span.instance}".strip(), format_duration(span.start_ms),
             format_duration(span.took_ms), "; ".join(filter(None, (span.error, *details))) or "-",
         ))  # fmt: skip
-    print_rows(("span", "process", "start", "took", "details"), rows)
+    print_fitted(("span", "process", "start", "took", "details"), rows, ("details",))
