@@ -267,7 +267,7 @@ HOLDS_ENDED = counts(
     "A hold that expires keeps others waiting for its whole TTL.",
     {"{{reason}}": events(OTHER_ENDS, "reason", 4), "{{tenant}}: {{reason}}": events(LOSSES, "tenant, reason", 6)},
 )
-LIST_LOSSES = "`holdfast locks lost` and the console's Losses page name the locks and their holders."
+LIST_LOSSES = "`holdfast locks lost --tenant TENANT` and the console's Losses page name the locks and their holders."
 LOST = counts(
     "Lost locks by reason",
     f"Holds that expired, were stolen or broken, or were lost with their session. {LIST_LOSSES}",
@@ -285,7 +285,7 @@ OPERATIONS = lines(
     "ops",
 )
 TENANT_ALERTS = alerts(',tenant=~"$tenant"')
-ESTIMATE = "Total for the selected time range, estimated from samples. Use `holdfast usage` for billing."
+ESTIMATE = "Total for the selected time range, estimated from samples. For billing, use `holdfast usage --since 31d`."
 TOTALS = [
     stat(
         "Locks held",
@@ -384,7 +384,7 @@ OWN_ROWS: list[Row] = [
         LOST,
         chart(
             "Deadlocks",
-            "Cycles of callers that wait for each other. `holdfast deadlocks` shows them.",
+            "Cycles of callers that wait for each other. `holdfast deadlocks --tenant TENANT` shows them.",
             troubled(once(f"holdfast_tenant_deadlocks_current{TENANT}", "tenant")),
             "{{tenant}}",
         ),
@@ -607,9 +607,9 @@ CONTENTION_ROWS: list[Row] = [
         text(
             "Which names?",
             "Metrics never contain lock names. To find them, open the console, or run:\n\n"
-            "- `holdfast top` for the contended names and their holders\n"
-            "- `holdfast locks history NAME` for the recent holders of a lock\n"
-            "- `holdfast locks lost` for the locks that their holders lost",
+            "- `holdfast top --tenant TENANT` for the contended names and their holders\n"
+            "- `holdfast locks history NAME --tenant TENANT` for the recent holders of a lock\n"
+            "- `holdfast locks lost --tenant TENANT` for the locks that their holders lost",
         ),
     ],
 ]

@@ -1,5 +1,5 @@
-# A Prometheus configuration for one tenant. It needs only an API key of that tenant without a name prefix:
-#   holdfast key create prometheus --role read > holdfast-key
+# A Prometheus configuration for one tenant, here "shop". It needs only an API key of that tenant without a name prefix:
+#   holdfast key create prometheus --tenant shop --role read > holdfast-key
 # Import dashboard.json into Grafana 12.0.2 or later to see the result.
 global: {scrape_interval: 15s}
 rule_files: [alerts.yaml]
