@@ -369,7 +369,8 @@ def open_directory(directory: Path) -> RealDisk:
         raise_if_temporary(error, directory)
         reason = _error_text(error)
     raise FormationError(
-        f"cannot use data directory {directory}: {reason}; form a cluster first (holdfast node form) or use --join"
+        f"cannot use data directory {directory}: {reason}; check the path and its permissions or, for a new node, "
+        "form a cluster first (holdfast node form) or use --join"
     )
 
 

@@ -14,7 +14,7 @@ from tests.support.sources import PACKAGE_FOLDERS, ROOT
 
 COMMAND = re.compile(r"""(?:['"`(]|: |<code>|#  +)holdfast ([a-z][^'"`()<>,;:|\n]*)""")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z](?![\w-])")
-FOREIGN_OPTIONS = {"--cert", "--data-urlencode", "--schema", "--scope", "--code", "--line", "--link"}
+FOREIGN_OPTIONS = {"--data-urlencode", "--schema", "--scope", "--code", "--line", "--link"}
 """Options of other programs, and CSS variables."""
 
 

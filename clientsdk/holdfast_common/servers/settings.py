@@ -454,7 +454,7 @@ SETTINGS: Final = (
     ),
     _file_setting("ca", (AGENT,), "CA certificates to trust when connecting to routers (PEM)", variable="HOLDFAST_CA"),
     _file_setting("cert", (AGENT,), "certificate chain to present to routers (PEM)", variable="HOLDFAST_CERT"),
-    _file_setting("cert-key", (AGENT,), "private key for --cert (PEM)", variable="HOLDFAST_CERT_KEY"),
+    _file_setting("cert-key", (AGENT,), "private key of the client certificate (PEM)", variable="HOLDFAST_CERT_KEY"),
     Setting(
         "listen", (AGENT,),
         "path of the agent's socket; defaults to the one in the URL, then $XDG_RUNTIME_DIR/holdfast-agent.sock, then "
