@@ -89,7 +89,7 @@ def deploy(site: Site, services: str = SERVICES) -> None:
     copy_and_start(site, HOSTS, services)
     copy_and_start(site, [SPARE], "")
     site.on(SPARE, "systemctl start holdfast-agent")  # A busy machine may start it too late for its first client.
-    site.run(commands(DEPLOY, "Found the cluster")[0])
+    site.run(commands(DEPLOY, "Create the cluster")[0])
     use_cluster(site, json.loads((site.home / "prod.json").read_text()))
 
 

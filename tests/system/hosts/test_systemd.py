@@ -57,7 +57,7 @@ def assert_secrets_are_separate(site: Site, host: int) -> None:
 
 def test_only_a_restore_loses_locks(site: Site, checkout: Path, wheels: Path) -> None:
     (install,), (certify,) = commands(DEPLOY, "Install"), commands(DEPLOY, "Prepare the files")
-    (start, _), (init,) = commands(DEPLOY, "Start nodes and routers"), commands(DEPLOY, "Found the cluster")
+    (start, _), (init,) = commands(DEPLOY, "Start nodes and routers"), commands(DEPLOY, "Create the cluster")
     site.boot(checkout, install, {"/checkout": checkout, "/wheels": wheels})
     shutil.copy(checkout / "infra/systemd/holdfast.toml", site.home)
     site.run(certify + start + init)

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_S)]
 
 def run_documented(fresh: Fresh, commands: str, **variables: str) -> str:
     """Run commands from a page in ``fresh``, with this repository as their URL."""
-    commands = re.sub(r"https://HOST/[\w-]+", f"file://localhost{quote(str(ROOT))}", commands)
+    commands = commands.replace("/PATH/TO/CLONE", quote(str(ROOT)))
     return fresh.run("sh", "-c", f"PATH={fresh.bin}:$PATH\n{commands}", **variables)
 
 
@@ -48,7 +48,8 @@ def test_uncompiled_build_needs_no_mypy_and_uses_nothing_deprecated(tmp_path: Pa
 def test_documented_git_command_installs_sdk_and_printed_hint_adds_command_line(tmp_path: Path) -> None:
     require_commit("HEAD")
     fresh = Fresh(tmp_path)
-    run_documented(fresh, re.findall(r"^pip install .+", (ROOT / "README.md").read_text(), re.MULTILINE)[0])
+    (pinned,) = re.findall(r"(?m)^pip install .+git\+.+", (ROOT / "docs/guide/install.md").read_text())
+    run_documented(fresh, re.sub(r"\[cli]|@\w+", "", pinned))  # Only the SDK, and from today's commit.
     refusal = fresh.run("sh", "-c", f"! {fresh.bin}/holdfast --help 2>&1")
     fresh.run("sh", "-c", refusal.partition("needs more packages: ")[2])
     assert "Usage" in fresh.run(fresh.bin / "holdfast", "--help")
@@ -58,7 +59,7 @@ def test_documented_commands_install_earlier_release_although_newest_setuptools_
     require_commit(RELEASE_0_6)
     fresh = Fresh(tmp_path)
     write_unusable_setuptools(tmp_path)
-    (commands,) = blocks((ROOT / "docs/guide/install.md").read_text().partition("## Earlier releases")[2], "shell")
+    (commands,) = blocks((ROOT / "docs/upgrades/from-0.6.md").read_text().partition("## Install an")[2], "shell")
     variables = {"PIP_FIND_LINKS": str(tmp_path), "PIP_NO_CACHE_DIR": "1"}
     refusal = run_documented(fresh, f"! {commands.splitlines()[-1]} 2>&1", **variables)
     assert "setuptools.build_meta" in refusal or "No module named 'setuptools'" in refusal

@@ -34,7 +34,7 @@ def test_commands_found_extend_back_up_and_restore_a_cluster(deployment, tmp_pat
     names = {f"host-{number}.example:7001": address for number, address in enumerate(nodes[:3], start=1)}
     (tmp_path / "holdfast.toml").write_text(replaced(settings, names | {'metrics = "[::]:7002"': ""}))
     run_node, run_router = commands(DEPLOY, "Start nodes and routers")[1].splitlines()
-    (init,), (trial,) = commands(DEPLOY, "Found the cluster"), commands(DEPLOY, "Check the cluster")
+    (init,), (trial,) = commands(DEPLOY, "Create the cluster"), commands(DEPLOY, "Check the cluster")
     url = trial.split()[1].removeprefix("HOLDFAST_URL=")
 
     def shell(script):
@@ -57,7 +57,7 @@ def test_commands_found_extend_back_up_and_restore_a_cluster(deployment, tmp_pat
 
     check_output("Prepare the files", *commands(DEPLOY, "Prepare the files"))
     start_servers()
-    check_output("Found the cluster", init)
+    check_output("Create the cluster", init)
     keys = json.loads((tmp_path / "prod.json").read_text())
     variables = {"URL": f"holdfasts://{router}", "CA": "tls/authority.pem"}
     for name, value in (variables | {"API_KEY": keys["api_key"], "OPERATOR_KEY": keys["operator_key"]}).items():

@@ -43,4 +43,5 @@ def test_manual_lists_the_lower_bounds_of_an_extra(extra: str) -> None:
 
 
 def test_manual_names_the_setuptools_with_which_the_project_builds() -> None:
-    assert f"'{(ROOT / 'build-constraints.txt').read_text().splitlines()[-1]}'" in PAGE.read_text()
+    page = (ROOT / "docs/upgrades/from-0.6.md").read_text()
+    assert f"'{(ROOT / 'build-constraints.txt').read_text().splitlines()[-1]}'" in page
