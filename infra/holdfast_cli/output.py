@@ -134,7 +134,7 @@ def format_duration(ms: float) -> str:
     for unit, size_ms in (("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if ms >= size_ms:
             return f"{ms / size_ms:.1f} {unit}"
-    return f"{round(ms, 2 if ms < 10 else 1):g} ms"
+    return f"{round(ms, 2 if ms < 10 else 1) if sys.stdout.isatty() else ms:g} ms"
 
 
 def pluralize(number: int, noun: str) -> str:

@@ -116,13 +116,15 @@ def certs(
             paths.append(ensure_token(directory, name))
     except (OSError, ValueError, AuthorityUnusable) as error:
         raise CommandError(Exit.CONFIG, f"cannot create certificates: {error}") from None
-    for path in paths:
-        print(path, flush=True)
     _report_new_secrets(old_files, {path.name for path in paths} - old_files)
+    if "authority.pem" in old_files and not (before.days or host):
+        note("warning: router.pem was missing or damaged, so its names are not kept. Add them again with --add-host")
     _report_names(before, read_router_certificate(directory))
     if days is None and before.days not in (0, _DAYS):
         note(f"warning: the certificates now last {_DAYS} days. To keep the previous period, add --days {before.days}")
     note("give tenants only authority.pem, tenant.pem and tenant-key.pem; client.pem reads the metrics of all tenants")
+    for path in paths:  # The warnings come first, because a closed pipe ends the command.
+        print(path)
     return Exit.OK
 
 

@@ -74,7 +74,8 @@ def traces(
 
 def _print_traces(found: list[TraceDetail]) -> None:
     columns = ("tenant", "time", "request", "name", "outcome", "took", "trace", "holder")
-    digits = 8 if sys.stdout.isatty() else None  # --id needs no more.
+    ids = {"0" * 32, *(each.trace_id for each in found)}  # A caller's ids may begin with zeros or a time.
+    digits = 8 if sys.stdout.isatty() and len({each[:8] for each in ids}) == len(ids) else None
     rows = [
         (
             each.tenant, format_time(each.at_ms), each.name, each.lock or "-", each.outcome or "-",

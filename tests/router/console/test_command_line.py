@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 
 import pytest
 
@@ -43,8 +42,6 @@ def test_owner_is_shown_whole_and_as_text(browser, key, run, tmp_path):
 
 def test_short_id_finds_a_trace_of_the_own_tenant(served, key, run):
     own, foreign = (served.traced("/v1/acquire", each, name="short-id") for each in (key, served.cluster.api_key))
-    shown = run("traces", "--id", own[:8]).stdout
-    assert own in shown
-    assert not re.search(r"\.\d{3,} ms", shown)
+    assert own in run("traces", "--id", own[:8]).stdout
     for other in (own[:7], foreign[:8]):
         assert "No trace matches" in run("traces", "--id", other).stdout

@@ -89,3 +89,13 @@ def test_commands_of_the_page_keep_the_names_and_the_token():
     assert_shape(*outputs(PAGE, "Add or remove a name"), printed)
     assert "warning" not in printed
     assert Path("tls-new/token").read_text() == (TLS / "token").read_text()
+
+
+def test_names_of_a_damaged_certificate_are_not_dropped_silently():
+    (TLS / "router.pem").write_text("damaged")
+    assert "its names are not kept" in certs("--add-host", "new.example")
+
+
+def test_closed_pipe_does_not_hide_the_warning():
+    command = '{ "$0" certs --cluster prod --out tls --host new.example | true; } 2>&1'
+    assert "has dropped" in run(["sh", "-c", command, str(BIN / "holdfast")], os.environ)
