@@ -294,3 +294,25 @@ def test_cleanup_of_a_cancelled_wait_gives_up_a_silent_router_with_the_timeout_o
             wait_until(lambda: state(cluster, "busybox")["held"], "the grant", PATIENCE_S)
             os.killpg(program.process.pid, signal.SIGTERM)
             await_free(cluster, "busybox")
+
+
+@needs("curl")
+@pytest.mark.parametrize("is_waiting", [True, False], ids=["waiting", "holding"])
+def test_signal_takes_effect_if_it_also_kills_the_reader_of_its_message(cluster, tmp_path, is_waiting):
+    """A reader that the same signal kills can still consume the line that reports it. This one always does."""
+    reader = tmp_path / "timeout"
+    reader.write_text(f'#!/bin/sh\n{shutil.which("timeout")} "$@" | grep -E "^([0-9]|ended)"\n')
+    reader.chmod(0o755)
+    name = f"killed-reader-{is_waiting}"
+    hold = f". {CLIENT}; holdfast_lock {name} --ttl 300 --wait 200 -- sh -c 'echo ready; exec sleep 200'"
+    with contextlib.ExitStack() as stack:
+        if is_waiting:
+            assert stack.enter_context(Program(["sh", "-c", hold], cluster)).said() == "ready"
+        program = stack.enter_context(Program(["sh", "-c", f"PATH={tmp_path}:$PATH; {hold}"], cluster))
+        if is_waiting:
+            wait_until(lambda: state(cluster, name)["waiters"], "the waiter", PATIENCE_S)
+        else:
+            assert program.said() == "ready"
+        (wrapper,) = psutil.Process(program.process.pid).children()
+        wrapper.terminate()
+        assert program.process.wait(PATIENCE_S) == 143
