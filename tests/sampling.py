@@ -25,7 +25,7 @@ ALWAYS = re.compile(
     r"""
       _page\.py | test_sdk_guide_programs | test_tutorial\.py | test_example_applications\.py  # examples of the manual
     | test_simulated_run_violates | test_saved_plan_passes | test_logs\.py  # each variant is a scenario
-    | \[(0\.9\.0|825c0a0c)\]  # the newest release
+    | \[(0\.10\.0|52c6bcf7)\]  # the newest release
     | \[steal- | \[proxy_vanishes-asyncio\] | simulation/test_(waiters|readiness|scenarios)\.py  # catchers of mutants
     | simulation/test_(moves|moving_clients|quotas|restores)\.py  # also catchers
     """,

@@ -22,6 +22,7 @@ from .checkout import (
     RELEASE_0_6,
     RELEASE_0_7,
     RELEASE_0_8,
+    RELEASE_0_9,
     ROOT,
     check_out,
     environment_of,
@@ -29,7 +30,16 @@ from .checkout import (
 from .mixed_cluster import Agent, Servers, Worker
 
 TODAY = dict(os.environ)
-LEVELS = {FIRST_RELEASE: 1, LEVEL_2: 2, RELEASE_0_4: 4, RELEASE_0_5: 5, RELEASE_0_6: 6, RELEASE_0_7: 7, RELEASE_0_8: 8}
+LEVELS = {
+    FIRST_RELEASE: 1,
+    LEVEL_2: 2,
+    RELEASE_0_4: 4,
+    RELEASE_0_5: 5,
+    RELEASE_0_6: 6,
+    RELEASE_0_7: 7,
+    RELEASE_0_8: 8,
+    RELEASE_0_9: 9,
+}
 OLD_ROUTER_SAYS = {
     FIRST_RELEASE: "this router runs an older release",
     LEVEL_2: "does not know level 2",
@@ -54,7 +64,7 @@ def short_path():
 @pytest.mark.parametrize(
     ("revision", "rolled_back"),
     [
-        pytest.param(RELEASE_0_8, SERVERS[:1], id=f"{RELEASE_0_8}-one-node"),
+        pytest.param(RELEASE_0_9, SERVERS[:1], id=f"{RELEASE_0_9}-one-node"),
         *(pytest.param(revision, SERVERS, id=f"{revision}-all", marks=pytest.mark.soak) for revision in LEVELS),
     ],
 )
