@@ -15,7 +15,7 @@ from holdfast_common.old_paths import current_path
 from tests.support.sampling import mostly_long
 
 MODULES = Path(__file__).with_name("modules.txt")
-"""The modules of all releases."""
+"""The modules of the releases up to 0.9.0. Later releases promise only the public modules of ``test_names.py``."""
 
 
 @pytest.mark.parametrize("variant", mostly_long(["default", "pure", "locust"]))

@@ -52,11 +52,12 @@ from .samples import (
     unpack,
 )
 
-VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
+VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
 since_0_6 = pytest.mark.parametrize("expected", VERSIONS[1:], indirect=True)
 since_0_7 = pytest.mark.parametrize("expected", VERSIONS[2:], indirect=True)
 since_0_8 = pytest.mark.parametrize("expected", VERSIONS[3:], indirect=True)
 since_0_9 = pytest.mark.parametrize("expected", VERSIONS[4:], indirect=True)
+since_0_10 = pytest.mark.parametrize("expected", VERSIONS[5:], indirect=True)
 
 
 @pytest.fixture(params=VERSIONS)
@@ -229,6 +230,11 @@ def test_every_field_of_the_agents_reload_state_keeps_its_value(expected, tmp_pa
 @since_0_9
 def test_sample_reload_state_has_the_version_of_each_caller(expected):
     assert {bool(caller["version"]) for caller in expected["agent"]["callers"]} == {True}
+
+
+@since_0_10
+def test_sample_reload_state_says_that_its_callers_hand_expired_locks_over(expected):
+    assert {caller["process"]["hands_over_expired"] for caller in expected["agent"]["callers"]} == {True}
 
 
 def assert_includes(found, recorded):
