@@ -29,7 +29,7 @@ from holdfast_cli.bench.harness import WARM_UP_S
 from holdfast_cli.bench.work import ServerWork
 from loadtests.harness.flames import FlameFailed, missing_requirement, record
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, integer_median, numbers, show, span, table_of
+from loadtests.harness.tables import figure, integer_median, numbers, show, table_of, with_span
 
 CONCURRENCY = (1, 16, 64, 256, 1024)
 CONTENDED = (2, 50)
@@ -108,8 +108,8 @@ def by_spec(reports: Sequence[Report], mode: Mode) -> list[list[Report]]:
 def cycle_tables(reports: Sequence[Report]) -> tuple[Table, Table]:
     """Return the rate and the cost of cycles, and the work that the router and the nodes did for them."""
     table = table_of(CYCLES, [])
-    numbers(table, ("callers", "processes", "cycles/s", "min to max", "acquire p50 ms", "p99 ms"))
-    numbers(table, ("CPU µs: client", "router", "nodes", "total", "min to max", "errors"))
+    numbers(table, ("callers", "processes", "cycles/s", "acquire p50 ms", "p99 ms"))
+    numbers(table, ("CPU µs: client", "router", "nodes", "total", "errors"))
     work_table = table_of(WORK, [])
     numbers(work_table, ("callers", "operations/entry", "syncs", "messages", "reads and writes", "bytes written"))
     for some in by_spec(reports, Mode.CYCLE):
@@ -124,15 +124,13 @@ def cycle_tables(reports: Sequence[Report]) -> tuple[Table, Table]:
         table.add_row(
             f"{some[0].spec.concurrency:,}",
             str(some[0].spec.processes),
-            integer_median(rate),
-            span(rate),
-            figure(of(lambda report: report.acquire_ms.p50 if report.acquire_ms else None), 2),
-            figure(of(lambda report: report.acquire_ms.p99 if report.acquire_ms else None), 2),
-            figure(of(lambda report: report.cpu_us_per_cycle.client), 1),
-            figure(of(lambda report: report.cpu_us_per_cycle.router), 1),
-            figure(of(lambda report: report.cpu_us_per_cycle.nodes), 1),
-            figure(total, 1),
-            span(total, 1),
+            with_span(rate),
+            with_span(of(lambda report: report.acquire_ms.p50 if report.acquire_ms else None), 2),
+            with_span(of(lambda report: report.acquire_ms.p99 if report.acquire_ms else None), 2),
+            with_span(of(lambda report: report.cpu_us_per_cycle.client), 1),
+            with_span(of(lambda report: report.cpu_us_per_cycle.router), 1),
+            with_span(of(lambda report: report.cpu_us_per_cycle.nodes), 1),
+            with_span(total, 1),
             errors_of(some),
         )
         work_table.add_row(
@@ -148,12 +146,12 @@ def cycle_tables(reports: Sequence[Report]) -> tuple[Table, Table]:
 
 def hand_off_table(reports: Sequence[Report]) -> Table:
     table = table_of("Hand-over of one lock, from the release call to the next grant", [])
-    numbers(table, ("clients", "hand-overs/s", "min to max", "hand-over p50 ms", "min to max", "p99 ms", "errors"))
+    numbers(table, ("clients", "hand-overs/s", "hand-over p50 ms", "p99 ms", "errors"))
     for some in by_spec(reports, Mode.CONTENDED):
         rate = Spread.of(report.cycles_per_s for report in some)
         p50 = Spread.of(report.handoff_ms.p50 if report.handoff_ms else None for report in some)
         p99 = Spread.of(report.handoff_ms.p99 if report.handoff_ms else None for report in some)
-        row = (integer_median(rate), span(rate), figure(p50, 2), span(p50, 2), figure(p99, 2), errors_of(some))
+        row = (with_span(rate), with_span(p50, 2), with_span(p99, 2), errors_of(some))
         table.add_row(f"{some[0].spec.concurrency:,}", *row)
     return table
 

@@ -84,7 +84,7 @@ def process_table(found: Comparison) -> Table:
         cells = [cycles for cycles in every if cycles.cell == cell]
         sides = [[each for each in cells if (each.peer, each.kind) == key] for key in columns.values()]
         sides += [[each for each in cells if each.peer == peer] for peer in others.values()]
-        rates = (integer_median(Spread.of(best_of(side, throughput))) for side in sides)
+        rates = (with_span(Spread.of(best_of(side, throughput))) for side in sides)
         table.add_row("used once" if cell.once else "reused", str(cell.processes), *rates)
     return table
 

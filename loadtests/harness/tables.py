@@ -34,9 +34,9 @@ class Recorded(msgspec.Struct, frozen=True):
         return cls(str(table.title), labels, [str(column.header) for column in table.columns], [*map(list, rows)])
 
     def numbers(self, column: str) -> list[float]:
-        """Return the values of the first column with this heading."""
+        """Return the values of the first column with this heading, without their ranges."""
         at = self.columns.index(column)
-        return [float(row[at].replace(",", "")) for row in self.rows]
+        return [float(row[at].partition(" (")[0].replace(",", "")) for row in self.rows]
 
     def markdown(self) -> str:
         rule = "|" + "---|" * self.labels + "---:|" * (len(self.columns) - self.labels)

@@ -11,7 +11,7 @@ import itertools
 import statistics
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 from rich.table import Table
@@ -21,7 +21,8 @@ from holdfast.admin import Admin
 from holdfast.cluster import LocalCluster, Shape
 from holdfast_cli.bench.work import OPERATIONS_PER_CYCLE
 from loadtests.harness.cpu import CpuMeter, with_children
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import numbers, table_of, with_span
 
 NAMES_PER_GROUP = 100
 """The names of one wave in each group."""
@@ -41,32 +42,31 @@ class Level(msgspec.Struct, frozen=True):
     idle_cores: float
     """The cores that one idle node uses."""
 
-    @property
-    def row(self) -> list[str]:
-        total, busiest = sum(self.cpu_us), max(self.cpu_us)
-        return [
-            str(self.nodes),
-            f"{total / self.nodes:.2f}",
-            f"{busiest:.2f}",
-            f"{100 * busiest / total:.1f} %",
-            f"{total:.1f}",
-            f"{self.operations_per_s:,}",
-            f"{self.operations_per_entry:.0f}",
-            f"{100 * self.idle_cores:.1f} %",
-        ]
+
+COLUMNS: dict[str, tuple[Callable[[Level], float], int]] = {
+    "busiest node, µs": (lambda level: max(level.cpu_us), 2),
+    "its share, %": (lambda level: 100 * max(level.cpu_us) / sum(level.cpu_us), 1),
+    "all nodes, µs": (lambda level: sum(level.cpu_us), 1),
+    "operations/s": (lambda level: level.operations_per_s, 0),
+    "operations per entry": (lambda level: level.operations_per_entry, 0),
+    "idle node, % of a core": (lambda level: 100 * level.idle_cores, 1),
+}
+"""The value of each column, and its number of decimals."""
 
 
 class Spreading(msgspec.Struct, frozen=True):
     groups: int
     levels: list[Level]
+    """The samples of all repetitions, in the order in which they were taken."""
 
     @property
     def table(self) -> Table:
         table = table_of(f"Each node's CPU time per operation of a cluster with {self.groups} groups", [])
-        numbers(table, ("nodes", "mean node, µs", "busiest node, µs", "its share", "all nodes, µs", "operations/s"))
-        numbers(table, ("operations per entry", "idle node, of a core"))
-        for level in self.levels:
-            table.add_row(*level.row)
+        numbers(table, ["nodes"], COLUMNS)
+        for nodes in sorted({level.nodes for level in self.levels}):
+            samples = [level for level in self.levels if level.nodes == nodes]
+            cells = (with_span(Spread.of(map(value, samples)), digits) for value, digits in COLUMNS.values())
+            table.add_row(str(nodes), *cells)
         return table
 
 
@@ -123,7 +123,7 @@ async def measure(cluster: LocalCluster, client: holdfast.Client, leaders: list[
     return Level(len(leaders), leaders, cpu_us, round(rate), round(per_entry, 1), round(statistics.mean(idle), 4))
 
 
-async def by_nodes(levels: list[int], groups: int, seconds: float, even_s: float) -> Spreading:
+async def grow(levels: list[int], groups: int, seconds: float, even_s: float) -> list[Level]:
     """Form a cluster with the first number of nodes in ``levels``, and let nodes join it for each of the others."""
     done = []
     with LocalCluster(shape=Shape(levels[0], groups, 3)) as cluster:
@@ -133,4 +133,11 @@ async def by_nodes(levels: list[int], groups: int, seconds: float, even_s: float
                 while len(cluster.nodes) < level:
                     await asyncio.to_thread(cluster.add_node, token, timeout_s=TIMEOUT_S)
                 done.append(await measure(cluster, client, await leaders_once_even(admin, even_s), seconds))
-    return Spreading(groups, done)
+    return done
+
+
+async def by_nodes(levels: list[int], groups: int, repetitions: int, seconds: float, even_s: float) -> Spreading:
+    """Grow a new cluster in each repetition, so that a slow minute of the machine cannot decide a whole row."""
+    return Spreading(
+        groups, [level for _ in range(repetitions) for level in await grow(levels, groups, seconds, even_s)]
+    )

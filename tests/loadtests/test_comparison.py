@@ -177,7 +177,7 @@ def test_summaries_take_the_better_number_of_processes_in_each_repetition(found:
 def test_rates_of_single_caller_processes_are_shown_side_by_side(found: Comparison) -> None:
     for peer, kind, rate in (("holdfast", ALONE.name, 1), ("holdfast", BY_AGENT.name, 2), ("redis", "blocking", 3)):
         found.cycles_of(peer, kind, Cell(8, 8, alone=True)).samples.append(sample(rate))
-    assert Recorded.of(process_table(found)).rows == [["reused", "8", "2", "1", "3"]]
+    assert Recorded.of(process_table(found)).rows == [["reused", "8", "2 (2 to 2)", "1 (1 to 1)", "3 (3 to 3)"]]
 
 
 @needs(module("matplotlib"))

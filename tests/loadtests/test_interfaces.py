@@ -92,7 +92,7 @@ def test_cpu_time_is_divided_by_that_of_etcd_in_the_same_round_with_as_many_conn
     ]
     table = Recorded.of(cost_table(results, CYCLE))
     assert table.numbers("vs etcd") == [0.2, 3.0, 1.0, 1.0]
-    assert table.rows[0][table.columns.index("p99 ms")] == "2.0"
+    assert table.rows[0][table.columns.index("p99 ms")] == "2.0 (1.0 to 3.0)"
 
 
 @pytest.mark.parametrize(("repeats", "bounds"), [(1, ""), (3, "0.90 to 4.45")])
