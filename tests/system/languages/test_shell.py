@@ -316,3 +316,32 @@ def test_signal_takes_effect_if_it_also_kills_the_reader_of_its_message(cluster,
         (wrapper,) = psutil.Process(program.process.pid).children()
         wrapper.terminate()
         assert program.process.wait(PATIENCE_S) == 143
+
+
+@needs("curl")
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_ctrl_c_lets_the_command_clean_up_and_releases_the_lock(cluster, shell):
+    command = "trap 'echo cleaned; exit' TERM; echo ready; while :; do sleep 0.1; done"
+    script = f". {CLIENT}; holdfast_lock ctrl-c-{shell} --ttl 300 -- sh -c {shlex.quote(command)}; exit"
+    with Program(["env", "--default-signal=INT", shell, "-c", script], cluster) as program:
+        assert program.said() == "ready"
+        os.killpg(program.process.pid, signal.SIGINT)
+        assert program.said() == "cleaned"
+        await_free(cluster, f"ctrl-c-{shell}")
+
+
+@needs("curl", "busybox")
+def test_command_is_stopped_although_timeout_cannot_wait_for_less_than_a_second(cluster, tmp_path):
+    """BusyBox rounds such a wait up to a second. Here it takes far longer, so that the test measures no time."""
+    (tmp_path / "timeout").write_text(
+        '#!/bin/sh\ncase $1 in 0.*) shift; set -- 200 "$@" ;; esac\nexec busybox timeout "$@"\n'
+    )
+    (tmp_path / "timeout").chmod(0o755)
+    script = f". {CLIENT}; holdfast_lock coarse --ttl 5 -- sh -c 'echo ready; exec sleep 200'; echo $?"
+    with (
+        HoldProxy(cluster.http_url) as proxy,
+        Program(["sh", "-c", f"PATH={tmp_path}:$PATH; {script}"], cluster, proxy.url) as program,
+    ):
+        assert program.said() == "ready"
+        proxy.should_cut = lambda each, _, is_request: setattr(each, "passes_responses", False)
+        assert program.said() == "143"
