@@ -345,3 +345,19 @@ def test_command_is_stopped_although_timeout_cannot_wait_for_less_than_a_second(
         assert program.said() == "ready"
         proxy.should_cut = lambda each, _, is_request: setattr(each, "passes_responses", False)
         assert program.said() == "143"
+
+
+@needs("busybox")
+def test_timers_of_earlier_waits_do_not_multiply(tmp_path):
+    """Each empty line is from such a timer. If it started another, a long hold with a short TTL would drown in them."""
+    script = f"""
+. {CLIENT}
+timeout() {{ busybox timeout "$@"; }}
+sleep() {{ echo timer >&3; }}
+_holdfast_now() {{ _hf_now=0; }}
+mkfifo messages && exec 9<>messages 3>&1
+printf '\\n\\n\\nended\\n' >&9
+_hf_busybox=1 _hf_directory=.
+_holdfast_next 500
+"""
+    assert subprocess.check_output(["sh", "-c", script], cwd=tmp_path, timeout=PATIENCE_S) == b"timer\n"
