@@ -91,6 +91,7 @@ def test_tenant_gets_its_rate_at_one_router_and_no_more_at_three(cluster, tmp_pa
     with another_router(cluster) as (_, second), another_router(cluster, **without_redis) as (_, third):
         urls = [cluster.url, f"holdfast://{second}", f"holdfast://{third}"]
         wait_until(lambda: sum(each.reported for each in cluster.status().routers) == 3, "three routers")
+        rate_at(urls, key, 2)  # This spends the burst and the debt that the routers tolerate.
         assert rate_at(urls, key, 4) <= 1.2 * RATE
         for url in urls[1:]:
             wait_until(lambda url=url: rate_at([url], key, 2) >= 0.8 * RATE, "the whole rate at one router")
