@@ -8,7 +8,11 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.cluster import LocalCluster, ServerProcess, Shape
+from holdfast.errors import HoldfastError
+from holdfast_common.protocol.status import ClusterStatus
+from holdfast_common.servers.health import find_lagging
 from loadtests.harness import slow_node
+from tests.support.polling import wait_until
 
 from .network import HUB, Links
 
@@ -134,6 +138,23 @@ class ChaosCluster(LocalCluster):
     def leaders(self) -> dict[int, int]:
         """Return the entry of ``nodes`` that leads each group."""
         return self.status().leaders()
+
+    def await_caught_up(self, timeout_s: float) -> None:
+        """Wait until every voter has applied the entries that are committed now."""
+        first: ClusterStatus | None = None
+
+        def has_caught_up() -> bool:
+            nonlocal first
+            try:
+                status = self.status()
+            except HoldfastError:
+                return False
+            if not all(node.up for node in status.nodes):
+                return False
+            first = first or status
+            return not any(find_lagging(first, status))
+
+        wait_until(has_caught_up, "the replicas to catch up", timeout_s, interval_s=0.2)
 
     def failure(self, number: int) -> int | None:
         """Return the code with which a node of this entry of ``nodes`` has exited, or None if all are running."""

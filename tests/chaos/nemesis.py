@@ -13,7 +13,7 @@ from loadtests.floods.line import Tally
 from .cluster import ChaosCluster
 from .events import now
 from .faults import Fault, Lane
-from .scene import Scene
+from .scene import READY_S, Scene
 from .steady import OUTAGE_S, SPACING_S
 from .workers import Workers
 
@@ -62,7 +62,8 @@ class Nemesis:
     async def _run_spaced(self, count: int) -> None:
         """Inject faults that guarantee 8 covers, one at a time. Each lasts long enough for a lease to expire.
 
-        No kind of fault comes twice before all have come once.
+        No kind of fault comes twice before all have come once. As in the guarantee, the time between two faults starts
+        when the nodes have caught up. A restarted node already responds while it replays its log.
         """
         chance = random.Random(f"{self._seed}/spaced")
         faults = [fault for fault in self._faults if fault.is_tolerated]
@@ -70,6 +71,7 @@ class Nemesis:
             await asyncio.sleep(SPACING_S if number else 0)
             seen = {span.fault for span in self.spans}
             await self._do([fault for fault in faults if fault.name not in seen] or faults, chance, OUTAGE_S)
+            await asyncio.to_thread(self._cluster.await_caught_up, READY_S)
 
     async def run(self, until: float, spaced: int) -> None:
         """Inject ``spaced`` single faults, then overlapping ones until ``until``, and wait until all are repaired.
