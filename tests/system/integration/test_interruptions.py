@@ -120,6 +120,25 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "1 2 True"
 
 
+def test_thread_that_is_slow_to_start_connecting_does_not_cause_a_background_thread(cluster: LocalCluster) -> None:
+    program = """
+import sys, threading, time
+import holdfast.sync
+
+def start_slowly(*_):
+    sys.setprofile(None)
+    time.sleep(0.1)
+
+client = holdfast.sync.connect(lazy=True)
+threading.setprofile(start_slowly)
+sys.setprofile(lambda *_: time.sleep(0.0001))  # Other threads overtake this one, as on a busy machine.
+client.get("asked")
+sys.setprofile(None)
+print("holdfast" in [thread.name for thread in threading.enumerate()])
+"""
+    assert output_of(cluster, program) == "False"
+
+
 @pytest.mark.long
 def test_lock_object_shared_by_threads_is_mutually_exclusive(cluster: LocalCluster) -> None:
     program = """
