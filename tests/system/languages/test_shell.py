@@ -361,3 +361,18 @@ _hf_busybox=1 _hf_directory=.
 _holdfast_next 500
 """
     assert subprocess.check_output(["sh", "-c", script], cwd=tmp_path, timeout=PATIENCE_S) == b"timer\n"
+
+
+@pytest.mark.parametrize("scan_ms", [10, 200, 480, 800])
+def test_slow_scans_neither_delay_the_kill_nor_shorten_the_grace(scan_ms):
+    """The clock is simulated. The lease ends after a second, and the job ignores TERM."""
+    script = f"""
+. {CLIENT}
+_holdfast_now() {{ _hf_now=$clock; }}
+_holdfast_scan() {{ _hf_known=job clock=$((clock + {scan_ms})); }}
+sleep() {{ clock=$((clock + $(awk "BEGIN {{ print $1 * 1000 }}"))); }}
+kill() {{ case $* in *KILL*) echo "$clock" && exit ;; esac; }}
+clock=0 _hf_now=0 _hf_until=1000
+_holdfast_stop
+"""
+    assert subprocess.check_output(["sh", "-c", script], timeout=PATIENCE_S) == b"900\n"
