@@ -9,7 +9,7 @@ from tests.sdk.service import Service
 from tests.sdk.test_keeper import SYSTEMS, skip_unless_available
 
 LIMITS = f"""{UNTIL}
-import itertools, sys, threading
+import gc, itertools, sys, threading
 import holdfast.sync
 
 class Limit(BaseException):
@@ -27,6 +27,7 @@ def read_with(client, on_step):
         if event == "call" and threading.get_ident() == thread and "._transport." in frame.f_globals["__name__"]:
             on_step()
 
+    gc.disable()  # The finalizer of an earlier client is no step of this call.
     try:
         sys.setprofile(profile)
         client.get("any")
@@ -34,6 +35,7 @@ def read_with(client, on_step):
         return "interrupted"
     finally:
         sys.setprofile(None)
+        gc.enable()
 """
 
 
