@@ -37,7 +37,8 @@ PROJECT = Path(__file__).parent / "project"
         ("holdfast_sync_sim", True, []),
         ("holdfast_sim", False, []),
         ("holdfast_tenant", True, []),
-        ("holdfast_tenant", False, ["-p", "xdist", "-n", "1"]),
+        # With the default folder, xdist makes pytest delete the files of earlier runs, which can take minutes.
+        ("holdfast_tenant", False, ["-p", "xdist", "-n", "1", "--basetemp=tmp"]),
     ],
 )
 @pytest.mark.long
