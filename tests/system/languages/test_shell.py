@@ -376,3 +376,17 @@ clock=0 _hf_now=0 _hf_until=1000
 _holdfast_stop
 """
     assert subprocess.check_output(["sh", "-c", script], timeout=PATIENCE_S) == b"900\n"
+
+
+@needs("curl")
+def test_series_of_signals_does_not_cost_the_lock(cluster):
+    """A stop script repeats its signal until the job has gone. The job's cleanup takes longer than the TTL."""
+    command = "trap '' TERM; echo ready; sleep 12; echo cleaned"
+    script = f"trap : TERM; . {CLIENT}; holdfast_lock series --ttl 10 -- sh -c {shlex.quote(command)}; echo $?"
+    with Program(["sh", "-c", script], cluster) as program:
+        assert program.said() == "ready"
+        until_s = time.monotonic() + PATIENCE_S
+        while program.process.poll() is None and time.monotonic() < until_s:
+            os.killpg(program.process.pid, signal.SIGTERM)
+            time.sleep(0.05)
+        assert [program.said(), program.said()] == ["cleaned", "0"]
