@@ -62,14 +62,14 @@ ROUTINE = {
         require_peers,
     ),
     "processes": Benchmark(
-        4,
+        8,
         "loadtests.compare --only-alone --peers holdfast redis etcd --alone 1 64 --turns 5 --work-ms 0 --seconds 1 "
         "--warm-up 0.5",
         require_peers,
     ),
     "failover": Benchmark(1.5, "tests.chaos.failover --rounds 4 --fault kill term all stop both"),
     "distance": Benchmark(2.5, "loadtests.distance --round-trips 30 150", require_peers),
-    "nodes": Benchmark(8, "loadtests.scale nodes --seconds 4 --repetitions 5"),
+    "nodes": Benchmark(9, "loadtests.scale nodes --seconds 4 --repetitions 5"),
     "pools": Benchmark(2, "loadtests.scale pools --levels 1 4 --seconds 5"),
     "links": Benchmark(2, "loadtests.scale links --routers 1 16 --seconds 8"),
     "memory": Benchmark(4, "loadtests.scale tenants --rounds 4 --seconds 4"),
