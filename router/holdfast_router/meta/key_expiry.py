@@ -27,11 +27,23 @@ class ClusterClock:
         self._monotonic = monotonic
         self._offsets_ms: list[float] = []
         """The two times of the last heartbeat, minus the monotonic time of its arrival."""
+        self._arrived_ms = math.inf
+        self._backlog_until_ms = -math.inf
+        """The monotonic times of the last heartbeat, and until which further ones may have waited in the socket."""
 
     def follow(self, beat: MetaHeartbeat) -> None:
-        """Store the leader's wall time and the nodes' median wall time from a heartbeat, as monotonic offsets."""
-        if beat.wall_ms:
-            arrived_ms = self._monotonic() * 1000
+        """Store the leader's wall time and the nodes' median wall time from a heartbeat, as monotonic offsets.
+
+        The first heartbeats after a long silence are ignored, because the router itself may have been paused. They
+        would then set its clock back by the length of the pause.
+        """
+        if not beat.wall_ms:
+            return
+        arrived_ms = self._monotonic() * 1000
+        if arrived_ms - self._arrived_ms > CLOCK_TOLERANCE_MS:
+            self._backlog_until_ms = arrived_ms + CLOCK_TOLERANCE_MS
+        self._arrived_ms = arrived_ms
+        if arrived_ms >= self._backlog_until_ms:
             self._offsets_ms = [beat.wall_ms - arrived_ms, beat.median_wall_ms - arrived_ms]
 
     def now_ms(self) -> int:

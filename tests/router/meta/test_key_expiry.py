@@ -76,6 +76,25 @@ async def test_key_expires_on_time_despite_one_wrong_clock_and_no_more_heartbeat
     await router.assert_expired()
 
 
+async def test_heartbeats_that_waited_for_a_paused_router_do_not_set_its_clock_back(router: Router) -> None:
+    router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS, NOW_MS))
+    router.expire_at(NOW_MS + HOUR_MS)
+    router.elapsed_ms = HOUR_MS
+    for sent_ms in (NOW_MS + 1000, NOW_MS + 2000, NOW_MS + 3000):
+        router.directory.on_beat(MetaHeartbeat(1, 1, sent_ms, sent_ms))
+        router.elapsed_ms += 100
+    await router.assert_expired()
+
+
+async def test_router_follows_clocks_that_were_corrected_during_a_silence(router: Router) -> None:
+    router.clock_error_ms = 2 * HOUR_MS
+    router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS + 2 * HOUR_MS, NOW_MS + 2 * HOUR_MS))
+    for router.elapsed_ms in range(60_000, 66_000, 1000):
+        router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS + router.elapsed_ms, NOW_MS + router.elapsed_ms))
+    router.expire_at(NOW_MS + HOUR_MS)
+    router.assert_valid()
+
+
 async def test_overlap_that_arrives_after_its_end_closes_connections(router: Router) -> None:
     router.expire_at(NOW_MS + HOUR_MS)
     router.expire_at(NOW_MS - 1)
