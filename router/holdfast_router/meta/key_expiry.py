@@ -34,8 +34,8 @@ class ClusterClock:
     def follow(self, beat: MetaHeartbeat) -> None:
         """Store the leader's wall time and the nodes' median wall time from a heartbeat, as monotonic offsets.
 
-        The first heartbeats after a long silence are ignored, because the router itself may have been paused. They
-        would then set its clock back by the length of the pause.
+        The first heartbeats after a long silence can only set the clock forward. The router itself may have been
+        paused, and their times would then be too early by the length of the pause.
         """
         if not beat.wall_ms:
             return
@@ -43,8 +43,10 @@ class ClusterClock:
         if arrived_ms - self._arrived_ms > CLOCK_TOLERANCE_MS:
             self._backlog_until_ms = arrived_ms + CLOCK_TOLERANCE_MS
         self._arrived_ms = arrived_ms
-        if arrived_ms >= self._backlog_until_ms:
-            self._offsets_ms = [beat.wall_ms - arrived_ms, beat.median_wall_ms - arrived_ms]
+        offsets_ms = [beat.wall_ms - arrived_ms, beat.median_wall_ms - arrived_ms]
+        if arrived_ms < self._backlog_until_ms:
+            offsets_ms = list(map(max, offsets_ms, self._offsets_ms))
+        self._offsets_ms = offsets_ms
 
     def now_ms(self) -> int:
         """Return this router's Unix time, or the median of the known clocks if it deviates too far from that."""

@@ -86,6 +86,14 @@ async def test_heartbeats_that_waited_for_a_paused_router_do_not_set_its_clock_b
     await router.assert_expired()
 
 
+async def test_first_heartbeat_after_a_suspension_sets_the_clock_forward(router: Router) -> None:
+    router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS, NOW_MS))
+    router.expire_at(NOW_MS + HOUR_MS)
+    router.clock_error_ms, router.elapsed_ms = HOUR_MS, 6000  # The monotonic clock has missed an hour.
+    router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS + HOUR_MS + 6000, NOW_MS + HOUR_MS + 6000))
+    await router.assert_expired()
+
+
 async def test_router_follows_clocks_that_were_corrected_during_a_silence(router: Router) -> None:
     router.clock_error_ms = 2 * HOUR_MS
     router.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS + 2 * HOUR_MS, NOW_MS + 2 * HOUR_MS))
