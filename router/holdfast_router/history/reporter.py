@@ -95,8 +95,8 @@ class Reporter:
 
     @property
     def round_ms(self) -> int:
-        """The shortest ``history-interval`` of the nodes."""
-        rounds = (self._nodes.welcomes[node].history_round_ms for node in self._nodes.live)
+        """The shortest ``history-interval`` of the connected nodes, or of the last known ones if none is connected."""
+        rounds = (self._nodes.welcomes[node].history_round_ms for node in self._nodes.live or self._nodes.welcomes)
         return min(filter(None, rounds), default=int(1000 * HISTORY_ROUND_S))
 
     @property
