@@ -27,7 +27,7 @@ from .catalogue import INTERFACES, KINDS, TENANTS, Flood
 from .flooders import run_flood
 from .line import Tally
 from .quiet import Report, run_quiet_tenant
-from .results import Result, failures_table, results_table
+from .results import Result, cells_of, failures_table, results_table
 
 SECONDS_MAX = 120
 CALM_CORES, CALM_S, RECOVERY_S_MAX = 0.3, 0.3, 10.0
@@ -79,7 +79,10 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "--tenants", nargs="+", type=int, choices=TENANTS, default=TENANTS, help="numbers of flooders (default: both)"
     )
     parser.add_argument("--seconds", type=float, default=6.0, help="duration of each flood (default: %(default)g)")
+    parser.add_argument("--repetitions", type=int, default=1, help="number of clusters to flood in turn (default: 1)")
     options = parser.parse_args(words)
+    if options.repetitions < 1:
+        parser.error(f"--repetitions must be at least 1, got {options.repetitions}")
     if not 0 < options.seconds <= SECONDS_MAX:
         parser.error(f"--seconds must be above 0 and at most {SECONDS_MAX}, got {options.seconds:g}")
     return options
@@ -92,9 +95,10 @@ def main(words: Sequence[str] | None = None) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     results = []
     try:
-        for result in measure_all(floods, options.seconds):
-            print(*result.cells(), *result.failures(), sep=" | ", file=sys.stderr, flush=True)
-            results.append(result)
+        for _ in range(options.repetitions):
+            for result in measure_all(floods, options.seconds):
+                print(*cells_of([result]), *result.failures(), sep=" | ", file=sys.stderr, flush=True)
+                results.append(result)
     except (RunFailed, BrokenPipeError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

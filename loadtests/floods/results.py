@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 from rich.table import Table
 
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import numbers, table_of, with_span
 
 from .catalogue import INTERFACES, KINDS, Flood
 from .line import Tally
@@ -17,6 +18,14 @@ from .quiet import Report
 
 TITLE = "A quiet tenant during floods"
 LABELS = ["flood", "interface", "tenants"]
+DECIMALS = {
+    "served/s": 0,
+    "refused/s": 0,
+    "router cores": 2,
+    **{f"{name} read, CPU ms": 1 for name in INTERFACES},
+    "slowest call, ms": 0,
+}
+"""The number of decimals in each column that has a median and a range."""
 
 
 @dataclass(frozen=True)
@@ -61,23 +70,28 @@ class Result:
             if (cpu_ms := self.read_cpu_ms(name)) > (limit := interface.read_cpu_ms_max)
         ]
 
-    def cells(self) -> list[str]:
-        seconds, report = self.ended - self.began, self.report
-        return [
-            *self.labels,
-            *(f"{count / seconds:,.0f}" for count in (self.tally.served, self.tally.refused)),
-            f"{self.router_cores:.2f}",
-            *(f"{self.read_cpu_ms(name):,.1f}" for name in INTERFACES),
-            *(f"{value:,.0f}" for value in (1000 * report.slowest_s, report.errors.total(), report.losses.total())),
-        ]
+    def figures(self) -> list[float]:
+        """Return the values of the columns in ``DECIMALS``."""
+        rates = (count / (self.ended - self.began) for count in (self.tally.served, self.tally.refused))
+        return [*rates, self.router_cores, *map(self.read_cpu_ms, INTERFACES), 1000 * self.report.slowest_s]
+
+
+def cells_of(samples: Sequence[Result]) -> list[str]:
+    """Return the row of one flood. It has the sums of the errors and losses, because a median would hide them."""
+    spreads = map(Spread.of, zip(*(each.figures() for each in samples), strict=True))
+    return [
+        *samples[0].labels,
+        *map(with_span, spreads, DECIMALS.values()),
+        f"{sum(each.report.errors.total() for each in samples):,}",
+        f"{sum(each.report.losses.total() for each in samples):,}",
+    ]
 
 
 def results_table(results: Sequence[Result]) -> Table:
     table = table_of(TITLE, LABELS)
-    numbers(table, ["served/s", "refused/s", "router cores"], (f"{name} read, CPU ms" for name in INTERFACES))
-    numbers(table, ["slowest call, ms", "errors", "lost locks"])
-    for result in results:
-        table.add_row(*result.cells())
+    numbers(table, DECIMALS, ["errors", "lost locks"])
+    for flood in dict.fromkeys(result.flood for result in results):
+        table.add_row(*cells_of([result for result in results if result.flood == flood]))
     return table
 
 

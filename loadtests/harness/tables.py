@@ -36,12 +36,17 @@ class Recorded(msgspec.Struct, frozen=True):
     def numbers(self, column: str) -> list[float]:
         """Return the values of the first column with this heading, without their ranges."""
         at = self.columns.index(column)
-        return [float(row[at].partition(" (")[0].replace(",", "")) for row in self.rows]
+        return [number_in(row[at]) for row in self.rows]
 
     def markdown(self) -> str:
         rule = "|" + "---|" * self.labels + "---:|" * (len(self.columns) - self.labels)
         heading, *rows = (f"| {' | '.join(cells)} |" for cells in (self.columns, *self.rows))
         return "\n".join([heading, rule, *rows])
+
+
+def number_in(cell: str) -> float:
+    """Return the value of a numeric cell, without its range."""
+    return float(cell.partition(" (")[0].replace(",", ""))
 
 
 def show(*tables: Table, stderr: bool = False) -> None:

@@ -72,7 +72,6 @@ ROUTINE = {
     "nodes": Benchmark(9, "loadtests.scale nodes --seconds 4 --repetitions 5"),
     "pools": Benchmark(2, "loadtests.scale pools --levels 1 4 --seconds 5"),
     "links": Benchmark(2, "loadtests.scale links --routers 1 16 --seconds 8"),
-    "memory": Benchmark(4, "loadtests.scale tenants --rounds 4 --seconds 4"),
     "rows": Benchmark(0.2, "loadtests.scale rows"),
     "restart": Benchmark(1, "loadtests.scale restart"),
     "fleet-load": Benchmark(1.8, "loadtests.locust.run --scenario fleet --tls --seconds 32"),
@@ -89,7 +88,8 @@ ON_REQUEST = {
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),
     "machines": Benchmark(6, "loadtests.scale machines --tls"),
-    "floods": Benchmark(6, "loadtests.floods"),
+    "memory": Benchmark(20, "loadtests.scale tenants --rounds 4 --seconds 4 --repetitions 5"),
+    "floods": Benchmark(30, "loadtests.floods --repetitions 5"),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
 }

@@ -11,7 +11,7 @@ a page. A test fails if a block differs from what the file gives.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from itertools import compress
 from pathlib import Path
 
@@ -21,7 +21,7 @@ from loadtests.capacity import tables as capacity
 from loadtests.capacity.fitting import CHECK, LINKS, STEADY
 from loadtests.capacity.layouts import Planner
 from loadtests.floods.results import TITLE as FLOODS_TITLE
-from loadtests.harness.tables import Recorded
+from loadtests.harness.tables import Recorded, number_in
 from loadtests.interfaces.loads import HEADLINE_COLUMNS, HEADLINE_ROWS, HOLDFAST
 from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES
 
@@ -177,10 +177,6 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
 """The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
 
 
-def highest_result(cells: Sequence[str]) -> str:
-    return max(cells, key=lambda cell: float(cell.replace(",", "")))
-
-
 def merged(table: Recorded, label: str) -> Recorded:
     """Merge the rows whose labels differ only in the column ``label``, and keep the highest result of each column."""
     kept, labels = [column != label for column in table.columns], table.labels - 1
@@ -188,7 +184,10 @@ def merged(table: Recorded, label: str) -> Recorded:
     for row in table.rows:
         cells = list(compress(row, kept))
         groups.setdefault(tuple(cells[:labels]), []).append(cells[labels:])
-    rows = [[*key, *map(highest_result, zip(*results, strict=True))] for key, results in groups.items()]
+    rows = [
+        [*key, *(max(column, key=number_in) for column in zip(*results, strict=True))]
+        for key, results in groups.items()
+    ]
     return Recorded(table.title, labels, list(compress(table.columns, kept)), rows)
 
 

@@ -36,7 +36,7 @@ class Links(msgspec.Struct, frozen=True):
         numbers(table, ("nodes", "routers", "messages/s to a node", "to a router"), Idle.COLUMNS)
         for row in self.rows:
             counts = (f"{each:.0f}" for each in (row.nodes, row.routers, *row.messages_per_s))
-            table.add_row(*counts, *row.idle.cells)
+            table.add_row(*counts, *(f"{each:.2f}" for each in row.idle.figures))
         return table
 
 

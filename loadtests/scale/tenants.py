@@ -13,7 +13,8 @@ import holdfast
 from holdfast.cluster import LocalCluster, Shape
 from holdfast_cli.bench.work import OPERATIONS_PER_CYCLE
 from loadtests.harness.cycles import lock_names
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import numbers, table_of, with_span
 
 from .nodes import run_wave
 from .usage import Idle, memory_mib
@@ -39,14 +40,24 @@ class Row(msgspec.Struct, frozen=True):
 class Tenants(msgspec.Struct, frozen=True):
     groups: int
     rows: list[Row]
+    """The samples of all repetitions, in the order in which they were taken."""
 
     @property
     def table(self) -> Table:
         table = table_of(f"Three nodes that each have the meta group and {self.groups} shard groups", ["tenants"])
         numbers(table, ("operations", "MB: largest node", "MB: router"), Idle.COLUMNS)
-        for row in self.rows:
-            table.add_row(row.stage, *(f"{each:,.0f}" for each in (row.operations, *row.memory_mb)), *row.idle.cells)
+        for stage, operations in dict.fromkeys((row.stage, row.operations) for row in self.rows):
+            samples = [row for row in self.rows if (row.stage, row.operations) == (stage, operations)]
+            memory, idle = (
+                _cells((row.memory_mb for row in samples), 0),
+                _cells((row.idle.figures for row in samples), 2),
+            )
+            table.add_row(stage, f"{operations:,}", *memory, *idle)
         return table
+
+
+def _cells(samples: Iterable[list[float]], digits: int) -> list[str]:
+    return [with_span(Spread.of(column), digits) for column in zip(*samples, strict=True)]
 
 
 async def _observe(cluster: LocalCluster, stage: str, operations: int, seconds: float) -> Row:
@@ -67,7 +78,7 @@ async def _for_each(numbers: Iterable[int], work: Callable[[int], Awaitable[obje
     await asyncio.gather(*(worker() for _ in range(AT_ONCE)))
 
 
-async def tenants(count: int, active: int, groups: int, rounds: int, wave: int, seconds: float) -> Tenants:
+async def _stages(count: int, active: int, groups: int, rounds: int, wave: int, seconds: float) -> list[Row]:
     """Create ``count`` tenants. In each round, ``active`` of them then acquire and release ``wave`` new names."""
     with LocalCluster(shape=Shape(groups=groups)) as cluster:
         async with AsyncExitStack() as stack:
@@ -87,4 +98,12 @@ async def tenants(count: int, active: int, groups: int, rounds: int, wave: int, 
                 await _for_each(range(active), lambda number: run_wave(clients[number], names, wave, METADATA))
                 operations = OPERATIONS_PER_CYCLE * done * active * wave
                 rows.append(await _observe(cluster, f"{active:,} of them active", operations, seconds))
-    return Tenants(groups, rows)
+    return rows
+
+
+async def tenants(
+    count: int, active: int, groups: int, rounds: int, wave: int, seconds: float, repetitions: int
+) -> Tenants:
+    """Measure all stages on a new cluster in each repetition."""
+    runs = [await _stages(count, active, groups, rounds, wave, seconds) for _ in range(repetitions)]
+    return Tenants(groups, [row for rows in runs for row in rows])

@@ -63,8 +63,9 @@ class Idle(msgspec.Struct, frozen=True):
         return cls(leader, node, router, machine.cores())
 
     @property
-    def cells(self) -> list[str]:
-        return [f"{each:.2f}" for each in (100 * self.meta_leader, 100 * self.node, 100 * self.router, self.machine)]
+    def figures(self) -> list[float]:
+        """The values of ``COLUMNS``."""
+        return [100 * self.meta_leader, 100 * self.node, 100 * self.router, self.machine]
 
 
 def memory_mib(cluster: LocalCluster) -> dict[str, float]:

@@ -16,7 +16,7 @@ from loadtests.floods.catalogue import INTERFACES, KINDS, Flood
 from loadtests.floods.flooders import Flooders
 from loadtests.floods.line import Markers, Tally
 from loadtests.floods.quiet import Read, Report
-from loadtests.floods.results import Result
+from loadtests.floods.results import Result, results_table
 from loadtests.harness.tables import RECORD_VARIABLE, Recorded
 from tests.support.polling import until
 
@@ -55,6 +55,13 @@ def test_undisturbed_tenant_passes(change):
 def test_disturbed_tenant_or_missing_flood_fails(change, texts):
     failures = replace(PASSED, **change).failures()
     assert all(text in failure for text, failure in zip(texts, failures, strict=True))
+
+
+def test_repetitions_share_a_row_that_hides_no_loss():
+    lost = replace(PASSED, report=replace(SLOW, losses=Counter(["HTTP"])))
+    table = Recorded.of(results_table([PASSED, replace(PASSED, flood=None), lost, PASSED]))
+    assert table.rows[0][table.columns.index("SDK read, CPU ms")] == "50.0 (50.0 to 80.0)"
+    assert table.numbers("lost locks") == [1, 0]
 
 
 def test_response_that_arrives_in_pieces_is_counted_once():

@@ -76,9 +76,13 @@ def test_page_with_the_setup_names_the_processor_of_a_table_only_if_it_differs()
 
 
 def test_flood_shows_its_worst_results_among_the_interfaces() -> None:
-    rows = [["large", "SDK", "1", "1,200", "0"], ["large", "SDK", "20", "5", "0"], ["large", "HTTP", "1", "90", "2"]]
+    rows = [
+        ["large", "SDK", "1", "1,200 (9 to 1,300)", "0"],
+        ["large", "SDK", "20", "5", "0"],
+        ["large", "HTTP", "1", "90", "2"],
+    ]
     table = Recorded(pages.FLOODS_TITLE, 3, ["flood", "interface", "tenants", "slowest", "errors"], rows)
-    assert pages.excerpt("floods", table).rows == [["large", "1", "1,200", "2"], ["large", "20", "5", "0"]]
+    assert pages.excerpt("floods", table).rows == [["large", "1", "1,200 (9 to 1,300)", "2"], ["large", "20", "5", "0"]]
 
 
 def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
