@@ -88,7 +88,7 @@ ON_REQUEST = {
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),
     "machines": Benchmark(6, "loadtests.scale machines --tls"),
-    "memory": Benchmark(20, "loadtests.scale tenants --rounds 4 --seconds 4 --repetitions 5"),
+    "memory": Benchmark(27, "loadtests.scale tenants --rounds 4 --seconds 4 --repetitions 5"),
     "floods": Benchmark(30, "loadtests.floods --repetitions 5"),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
