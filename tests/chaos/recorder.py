@@ -182,8 +182,10 @@ class Recorder:
 
     async def renew(self, grant: Grant) -> None:
         call = self._about(grant, Op.RENEW)
-        await self._answered(call, grant.lock.renew(), definite=False)
-        self.look(grant)
+        try:
+            await self._answered(call, grant.lock.renew(), definite=False)
+        finally:
+            self.look(grant)  # A failed renewal may be how the holder learns of a loss.
 
     async def renew_by_id(self, client: holdfast.Client, grant: Grant, ttl: float) -> float:
         """Renew a lock by its LockID, record the call, and return the time until which ``client`` may rely on it."""
