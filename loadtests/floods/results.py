@@ -9,8 +9,7 @@ from dataclasses import dataclass
 
 from rich.table import Table
 
-from loadtests.harness.spread import Spread
-from loadtests.harness.tables import numbers, table_of, with_span
+from loadtests.harness.tables import columns_with_spans, numbers, table_of
 
 from .catalogue import INTERFACES, KINDS, Flood
 from .line import Tally
@@ -78,10 +77,9 @@ class Result:
 
 def cells_of(samples: Sequence[Result]) -> list[str]:
     """Return the row of one flood. It has the sums of the errors and losses, because a median would hide them."""
-    spreads = map(Spread.of, zip(*(each.figures() for each in samples), strict=True))
     return [
         *samples[0].labels,
-        *map(with_span, spreads, DECIMALS.values()),
+        *columns_with_spans((each.figures() for each in samples), DECIMALS.values()),
         f"{sum(each.report.errors.total() for each in samples):,}",
         f"{sum(each.report.losses.total() for each in samples):,}",
     ]

@@ -99,3 +99,9 @@ def span(spread: Spread | None, digits: int = 0) -> str:
 def with_span(spread: Spread | None, digits: int = 0) -> str:
     """Format the median, followed by the range in parentheses."""
     return "" if spread is None else f"{figure(spread, digits)} ({span(spread, digits)})"
+
+
+def columns_with_spans(samples: Iterable[Iterable[float]], digits: Iterable[int]) -> list[str]:
+    """Format the median and the range of each column of the samples, with that column's number of decimals."""
+    columns = zip(*samples, strict=True)
+    return [with_span(Spread.of(column), decimals) for column, decimals in zip(columns, digits, strict=True)]

@@ -13,8 +13,7 @@ import holdfast
 from holdfast.cluster import LocalCluster, Shape
 from holdfast_cli.bench.work import OPERATIONS_PER_CYCLE
 from loadtests.harness.cycles import lock_names
-from loadtests.harness.spread import Spread
-from loadtests.harness.tables import numbers, table_of, with_span
+from loadtests.harness.tables import columns_with_spans, numbers, table_of
 
 from .nodes import run_wave
 from .usage import Idle, memory_mib
@@ -48,16 +47,9 @@ class Tenants(msgspec.Struct, frozen=True):
         numbers(table, ("operations", "MB: largest node", "MB: router"), Idle.COLUMNS)
         for stage, operations in dict.fromkeys((row.stage, row.operations) for row in self.rows):
             samples = [row for row in self.rows if (row.stage, row.operations) == (stage, operations)]
-            memory, idle = (
-                _cells((row.memory_mb for row in samples), 0),
-                _cells((row.idle.figures for row in samples), 2),
-            )
-            table.add_row(stage, f"{operations:,}", *memory, *idle)
+            figures = ([*row.memory_mb, *row.idle.figures] for row in samples)
+            table.add_row(stage, f"{operations:,}", *columns_with_spans(figures, (0, 0, 2, 2, 2, 2)))
         return table
-
-
-def _cells(samples: Iterable[list[float]], digits: int) -> list[str]:
-    return [with_span(Spread.of(column), digits) for column in zip(*samples, strict=True)]
 
 
 async def _observe(cluster: LocalCluster, stage: str, operations: int, seconds: float) -> Row:
