@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
-from holdfast import LockTimeout
+from holdfast import LockLost, LockTimeout
+from holdfast_common.protocol.frames import Reason
 
-from .recorder import Wish, ended_by_sdk
+from .events import now
+from .history import History, believed_until
+from .recorder import Recorder, Wish, ended_by_sdk
 
 
 @pytest.mark.parametrize(
@@ -27,3 +32,16 @@ def test_timeout_has_an_unknown_outcome_only_if_the_service_may_not_have_reporte
     if names_holder:
         error.held_by(7, 1, None, "")
     assert ended_by_sdk(error, Wish("name", ttl=ttl, wait=wait), waited_s) is expected
+
+
+@pytest.mark.parametrize(("remaining_s", "is_believed"), [(0.0, False), (600.0, True)])
+async def test_failed_renewal_ends_the_belief_only_if_the_lock_object_shows_the_loss(remaining_s, is_believed):
+    lock = Mock(token=7, renew=AsyncMock(side_effect=LockLost("name", 7, Reason.FORCED)), remaining=lambda: 600.0)
+    client = Mock(lock=Mock(return_value=Mock(acquire=AsyncMock(return_value=lock))))
+    history = History()
+    recorder = Recorder("1", history)
+    grant = await recorder.acquire(client, Wish("name", renew=False))
+    lock.remaining = lambda: remaining_s
+    with pytest.raises(LockLost):
+        await recorder.renew(grant)
+    assert (believed_until(history.calls[grant.call], None, taken=False) > now()) is is_believed
