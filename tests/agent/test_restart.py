@@ -10,6 +10,7 @@ from holdfast.errors import HoldfastError, LockLost
 from holdfast_agent.saved import SavedProcess
 from holdfast_common.protocol.agent import (
     AgentMsg,
+    Claim,
     Claimed,
     ClaimedHold,
     LeaseQuery,
@@ -121,6 +122,40 @@ def test_agent_shutdown_leaves_locks_with_their_processes(machine: Machine) -> N
     claim(again, ClaimedHold(A, lock.token, 10_000))
     second.settle()
     assert again.answer()[0].remaining_ms > 9_000
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+@pytest.mark.parametrize("renews", [False, True])
+def test_shutdown_reports_no_loss_to_a_pending_renewal(machine: Machine, is_reused: bool, renews: bool) -> None:
+    if is_reused:
+        came_back(machine)
+    wire = machine.process()
+    lock = held(wire, ttl_ms=30_000, renews=renews)
+    wire.got.clear()
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
+    wire.process.on_agent_shutdown()
+    machine.settle()
+    assert not wire.got
+    second = after_a_crash(machine)
+    again = second.process()
+    claim(again, ClaimedHold(A, lock.token, 30_000, renews=renews))
+    second.settle()
+    assert again.answer()[0].remaining_ms > 29_000
+
+
+@pytest.mark.parametrize("is_partial", [False, True])
+def test_shutdown_reports_no_loss_to_a_pending_claim(machine: Machine, is_partial: bool) -> None:
+    """The CLAIM waits for a lock from the previous agent, and also names one from this agent."""
+    earlier = held(machine.process())
+    second = after_a_crash(machine)
+    wire = second.process()
+    own = held(wire, B)
+    wire.got.clear()
+    holds = [ClaimedHold(A, earlier.token, 10_000), ClaimedHold(B, own.token, 10_000)]
+    wire.ask(AgentMsg.CLAIM, Claim("first", holds, partial=is_partial))
+    wire.process.on_agent_shutdown()
+    second.pass_time(1_000)
+    assert not wire.got
 
 
 def test_lock_left_at_shutdown_is_free_when_next_agent_releases_it(machine: Machine) -> None:
