@@ -119,7 +119,7 @@ class NodeConnections:
         """The WELCOME that each node sent when it last connected."""
         self.on_last_report: Callable[[bytes], None] = lambda _: None
         """The receiver of the reports that a stopping node sends to the history."""
-        self._pending_responses: dict[int, asyncio.Future[bytes]] = {}
+        self._pending_responses: dict[tuple[Connection, int], asyncio.Future[bytes]] = {}
         self._next_request = 0
         self._is_closed = False
         self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check_links)
@@ -226,7 +226,7 @@ class NodeConnections:
     async def ask(self, node: int, kind: Msg, group: int, body: bytes, timeout_s: float) -> bytes:
         """Send a request to a node and return the body of the response.
 
-        Raises ``TimeoutError`` if the node does not respond in time or is not connected.
+        Raises ``TimeoutError`` if the node does not respond in time, is not connected, or loses its connection.
         """
         connection = self.live.get(node)
         if connection is None:
@@ -234,13 +234,13 @@ class NodeConnections:
         self._next_request += 1
         request_id = self._next_request
         response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._pending_responses[request_id] = response
+        self._pending_responses[connection, request_id] = response
         connection.send(kind, group, request_id, body)
         try:
             async with asyncio.timeout(timeout_s):
                 return await response
         finally:
-            del self._pending_responses[request_id]
+            del self._pending_responses[connection, request_id]
 
     def _new_dialer(self, node: int, via: int) -> Dialer:
         """Return a dialer for the direct connection to a node or, unless ``via`` is 0, for a tunnel to it."""
@@ -306,7 +306,10 @@ class NodeConnections:
         self._on_up()
 
     def _on_closed(self, node: int, connection: Connection) -> None:
-        """Mark a node as down if this was its current connection, and close the connections relayed through it."""
+        """Fail a connection's requests. If it was the current one, mark the node as down and close its tunnels."""
+        for (sent_on, _), response in self._pending_responses.items():
+            if sent_on is connection and not response.done():
+                response.set_exception(TimeoutError())
         if self.live.get(node) is connection:
             del self.live[node]
             self._links.pop(node).tunnels.close()
@@ -347,7 +350,7 @@ class NodeConnections:
         elif kind == Msg.HISTORY and request_id == 0:
             self.on_last_report(body)
         elif kind in (Msg.STATUS, Msg.REQUIRE, Msg.RISE, Msg.BACKUP, Msg.HISTORY):
-            response = self._pending_responses.get(request_id)
+            response = self._pending_responses.get((connection, request_id))
             if response is not None and not response.done():
                 response.set_result(body)
 

@@ -71,8 +71,7 @@ def test_loss_while_the_only_router_hangs_names_the_outage() -> None:
         finally:
             os.kill(cluster.router.pid, signal.SIGCONT)
         crash_a_holder(cluster, "after")
-        # An observation that the pause has interrupted must time out before the next one can record the outage.
-        assert wait_until(lambda: loss_of(cluster, "cut off")["outage"], "the outage", 60)["cause"] == "service"
+        assert loss_of(cluster, "cut off")["outage"]["cause"] == "service"
 
 
 @pytest.mark.parametrize(("cause", "shape"), [("service", Shape(1, 1, 1)), ("group", Shape(3, 1, 3))])
