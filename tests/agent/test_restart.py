@@ -158,6 +158,23 @@ def test_shutdown_reports_no_loss_to_a_pending_claim(machine: Machine, is_partia
     assert not wire.got
 
 
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_agent_does_not_pass_on_the_error_of_its_own_closed_client(machine: Machine, is_confirmed: bool) -> None:
+    """The process waits for the renewal of a lock that it has reclaimed, or for the reclaim itself."""
+    lock = held(machine.process())
+    second = after_a_crash(machine)
+    wire = second.process()
+    claim(wire, ClaimedHold(A, lock.token, 10_000))
+    if is_confirmed:
+        second.settle()
+        wire.got.clear()
+        wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
+    wire.process.on_agent_shutdown()
+    second.peer.core.release_all()
+    second.peer.core.close()
+    assert not wire.got
+
+
 def test_lock_left_at_shutdown_is_free_when_next_agent_releases_it(machine: Machine) -> None:
     token = came_back(machine)
     wire, ordinary = machine.process(), held(machine.process(), B, ttl_ms=60_000, options=Options(lock_delay_ms=1))

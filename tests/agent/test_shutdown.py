@@ -1,0 +1,72 @@
+"""Tests for the calls that are pending when a real agent shuts down."""
+
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+import pytest
+
+import holdfast.sync
+from holdfast.errors import OutcomeUnknown
+from tests.support.polling import wait_until
+from tests.support.proxy import Proxy
+
+from .conftest import RunningAgent
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def proxy():
+    with Proxy() as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def agent(service, proxy, tmp_path):
+    url = f"holdfast://127.0.0.1:{proxy.forward(urlsplit(service.url).netloc)}"
+    with RunningAgent(service, tmp_path / "agent.sock", HOLDFAST_URL=url) as agent:
+        yield agent
+
+
+@pytest.mark.parametrize("renew", [False, True])
+def test_lock_survives_shutdowns_during_its_renewals(service, proxy, agent, renew):
+    """The first agent has granted the lock, and the second has adopted it."""
+    name = f"pending/{renew}"
+
+    def stop_once_extended(seconds):
+        wait_until(lambda: operator.get(name).holders[0].remaining > seconds - 100, "the service to extend the lock")
+        return agent.stop()
+
+    with (
+        holdfast.sync.connect(service.url, service.api_key) as operator,
+        holdfast.sync.connect(agent.url, agent.key, timeout=30) as client,
+        ThreadPoolExecutor(1) as pool,
+        client.lock(name, ttl=300, renew=renew) as lock,
+    ):
+        for seconds in (600, 900):
+            proxy.drop_responses()
+            stopped = pool.submit(stop_once_extended, seconds)
+            with pytest.raises(OutcomeUnknown):
+                lock.extend(seconds)
+            assert stopped.result() == 0
+            assert lock.held
+            proxy.reset()
+            agent.start()
+            lock.renew()
+            assert operator.check(name, lock.token)
+
+
+def test_acquire_that_waits_for_its_login_goes_to_the_next_agent(proxy, agent):
+    def restart_during_login():
+        wait_until(lambda: proxy.connections, "the agent to log in")
+        assert agent.stop() == 0
+        proxy.reset()
+        agent.start()
+
+    assert not proxy.connections
+    proxy.drop_responses()
+    with holdfast.sync.connect(agent.url, agent.key, timeout=30, lazy=True) as client, ThreadPoolExecutor(1) as pool:
+        restarted = pool.submit(restart_during_login)
+        with client.lock("pending/login") as lock:
+            restarted.result()
+            assert lock.held
