@@ -110,6 +110,8 @@ class Returned(msgspec.Struct, frozen=True, tag="returned", omit_defaults=True):
     """The result of ``check``."""
     shown: tuple[Shown, ...] = ()
     """The holders that ``get`` returned."""
+    loss: int = 0
+    """The ``Reason`` of a ``LockLost`` error."""
 
 
 class Believed(msgspec.Struct, frozen=True, tag="believed"):

@@ -44,6 +44,7 @@ class Call:
     by_id: bool = False
     silences: list[float] = field(default_factory=list)
     """The times at which the holder found that no loss had been reported."""
+    loss: int = 0
 
     @property
     def process(self) -> str:
@@ -86,7 +87,7 @@ class History:
                 )  # fmt: skip
             case Returned():
                 call = self.calls[event.id]
-                call.ended, call.outcome, call.error = event.at, event.outcome, event.error
+                call.ended, call.outcome, call.error, call.loss = event.at, event.outcome, event.error, event.loss
                 call.token, call.holds, call.shown = event.token or call.token, event.holds, event.shown
             case Believed():
                 self.calls[event.id].looks.append((event.at, event.until_s))

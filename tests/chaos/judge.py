@@ -10,6 +10,7 @@
 7. A holder that waits for notifications learns of its loss no later than when another client gets the lock.
 8. Work whose ``done`` was acknowledged is not started again.
 9. A released lock with a long lease becomes free (see ``releases``).
+10. A renewal reports that its lock was released only if someone has tried to release it.
 
 Agents have the documented exceptions. The locks of a killed process are free immediately. A name that is delegated to
 an agent may be unavailable while a fault makes the agent unresponsive, and so may a name that was held through a killed
@@ -27,6 +28,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
 
+from holdfast_common.protocol.frames import Reason
 from holdfast_common.protocol.limits import DELEGATED_TOKENS_MAX
 from holdfast_router.operations.redis_keys.procedure import RECALL_METADATA
 
@@ -80,6 +82,7 @@ def _of_name(calls: list[Call], history: History) -> Iterator[str]:
     yield from _one_holder(beliefs, forced)
     yield from _tokens_rise(beliefs)
     yield from _losses_reported(beliefs)
+    yield from _no_invented_release(beliefs, calls)
     yield from _done_once(beliefs)
     yield from _grants_kept(beliefs, calls, forced)
     if calls[0].way in (LONG, LENT):
@@ -198,6 +201,13 @@ def _losses_reported(beliefs: list[Belief]) -> Iterator[str]:
         late = [at for at in belief.acquire.silences if at > following.acquire.ended]
         if len(late) > SILENCES_MAX:
             yield f"the loss of {belief.acquire} was not reported until {late[-1]:.6f}, after {following.acquire}"
+
+
+def _no_invented_release(beliefs: list[Belief], calls: list[Call]) -> Iterator[str]:
+    released = {belief.acquire.id: belief.release.began for belief in beliefs if belief.release is not None}
+    for call in calls:
+        if call.op == Op.RENEW and call.loss == Reason.RELEASED and call.ended < released.get(call.hold, inf):
+            yield f"{call} reported a release that nobody had asked for"
 
 
 def _done_once(beliefs: list[Belief]) -> Iterator[str]:

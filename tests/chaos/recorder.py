@@ -8,7 +8,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import holdfast
-from holdfast.errors import LockTimeout, Rejected, Unavailable
+from holdfast.errors import LockLost, LockTimeout, Rejected, Unavailable
 
 from .events import Believed, Called, Event, Mode, Op, Outcome, Returned, Shown, Silent, now
 
@@ -247,7 +247,8 @@ class Recorder:
         return f"{self.prefix}-{next(self._numbers)}"
 
     def _failed(self, call: str, error: BaseException, outcome: Outcome) -> None:
-        self.write(Returned(call, now(), outcome, type(error).__name__))
+        loss = int(error.reason) if isinstance(error, LockLost) else 0
+        self.write(Returned(call, now(), outcome, type(error).__name__, loss=loss))
 
 
 def ended_by_sdk(error: LockTimeout, wish: Wish, waited_s: float) -> bool:

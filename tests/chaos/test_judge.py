@@ -7,6 +7,8 @@ from math import inf
 
 import pytest
 
+from holdfast_common.protocol.frames import Reason
+
 from .events import REDIS_PY, Mode, Op, Outcome, Shown
 from .history import Call, History
 from .judge import RECALL, violations
@@ -81,6 +83,24 @@ def good_loss_is_reported_before_the_next_grant() -> list[Call]:
 
 def good_loss_is_reported_after_a_stop() -> list[Call]:
     return [silent_from(9.0, 2), grant(*B, seen=2.5)]
+
+
+def lost_in_renewal(reason: Reason, released_at: float) -> list[Call]:
+    first = grant(*A)
+    renewal = Call("renewal", Op.RENEW, first.name, 2.0, 2.1, error="LockLost", hold=first.id, loss=reason)
+    return [first, renewal, release(first, released_at)]
+
+
+def bad_renewal_invents_a_release() -> list[Call]:
+    return lost_in_renewal(Reason.RELEASED, 2.2)
+
+
+def good_renewal_reports_a_release() -> list[Call]:
+    return lost_in_renewal(Reason.RELEASED, 2.05)
+
+
+def good_renewal_reports_an_expiry() -> list[Call]:
+    return lost_in_renewal(Reason.EXPIRED, 2.2)
 
 
 def work_twice(outcome: Outcome, window: float) -> list[Call]:

@@ -44,4 +44,5 @@ async def test_failed_renewal_ends_the_belief_only_if_the_lock_object_shows_the_
     lock.remaining = lambda: remaining_s
     with pytest.raises(LockLost):
         await recorder.renew(grant)
+    assert history.calls["1-2"].loss == Reason.FORCED
     assert (believed_until(history.calls[grant.call], None, taken=False) > now()) is is_believed

@@ -128,7 +128,8 @@ class Caller:
         grant = await self.recorder.acquire(self.client, self._wish(renew=False))
         for _ in range(self.chance.randint(1, 4)):
             await self._keep(grant, self._while_s())
-            await self.recorder.renew(grant)
+            with contextlib.suppress(HoldfastError):  # The lock may still be held, and its release must be recorded.
+                await self.recorder.renew(grant)
         await self.recorder.release(grant)
 
     async def _abandon(self) -> None:
