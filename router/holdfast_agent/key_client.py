@@ -14,7 +14,7 @@ from holdfast.core.agent.refusals import lock_refusal_of
 from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.trace import TraceContext
-from holdfast.errors import HoldfastError, Unavailable
+from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Unavailable
 from holdfast_common.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, AgentMsg, Granted, Held
 from holdfast_common.protocol.frames import Kind, Options, encode
 from holdfast_common.protocol.messages import Msg, Welcome
@@ -175,6 +175,8 @@ class Reply:
 
     def set_exception(self, exception: BaseException, /) -> None:
         assert isinstance(exception, HoldfastError)
+        if self.upstream.core.closing and isinstance(exception, ClientClosed | OutcomeUnknown):
+            return  # The agent is stopping. When the connection closes, the process turns to the next agent.
         if isinstance(exception, Unavailable) and self.upstream.refusal is not None:
             # No router was available because the API key has been rejected, so report that instead.
             definite, exception = exception.definite, copy(self.upstream.refusal)

@@ -175,6 +175,19 @@ def test_agent_does_not_pass_on_the_error_of_its_own_closed_client(machine: Mach
     assert not wire.got
 
 
+def test_release_that_the_service_has_not_answered_at_shutdown_gets_no_response(machine: Machine) -> None:
+    """Only a closed connection makes the SDK wait for the next agent, and send the release again."""
+    wire = machine.process()
+    lock = held(wire, options=Options(lock_delay_ms=1))
+    wire.got.clear()
+    wire.ask(AgentMsg.RELEASE, Release(A, lock.token))
+    machine.world.flush()
+    wire.process.on_agent_shutdown()
+    machine.peer.core.release_all()
+    machine.peer.core.close()
+    assert not wire.got
+
+
 def test_lock_left_at_shutdown_is_free_when_next_agent_releases_it(machine: Machine) -> None:
     token = came_back(machine)
     wire, ordinary = machine.process(), held(machine.process(), B, ttl_ms=60_000, options=Options(lock_delay_ms=1))

@@ -56,6 +56,25 @@ def test_lock_survives_shutdowns_during_its_renewals(service, proxy, agent, rene
             assert operator.check(name, lock.token)
 
 
+def test_release_waits_for_the_next_agent(service, proxy, agent):
+    def restart_once_released():
+        wait_until(lambda: not operator.get("pending/release").held, "the service to release the lock")
+        assert agent.stop() == 0
+        proxy.reset()
+        agent.start()
+
+    with (
+        holdfast.sync.connect(service.url, service.api_key) as operator,
+        holdfast.sync.connect(agent.url, agent.key, timeout=30) as client,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        lock = client.lock("pending/release", ttl=300).acquire()
+        proxy.drop_responses()
+        restarted = pool.submit(restart_once_released)
+        lock.release()
+        restarted.result()
+
+
 def test_acquire_that_waits_for_its_login_goes_to_the_next_agent(proxy, agent):
     def restart_during_login():
         wait_until(lambda: proxy.connections, "the agent to log in")
