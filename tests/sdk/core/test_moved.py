@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.grant import State
-from holdfast.errors import LockLost, Unavailable
+from holdfast.errors import ClientClosed, LockLost, Unavailable
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, Reason, Status, encode
 from holdfast_common.protocol.limits import WAIT_MS_MAX
@@ -119,3 +119,13 @@ def test_release_after_a_move_reports_that_the_lock_had_been_broken(world, peer,
     world.pass_time(100)
     assert isinstance(released.error, LockLost)
     assert released.error.reason == Reason.FORCED
+
+
+def test_release_fails_if_the_client_is_closed_before_its_next_attempt(world, peer):
+    lock = held(peer.lock(A))
+    postpone(world, 1_000)
+    released = lock.release()
+    world.settle()
+    assert not released.done()
+    peer.core.close()
+    assert isinstance(released.error, ClientClosed)
