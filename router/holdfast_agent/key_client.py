@@ -78,6 +78,9 @@ class Upstream:
         """The last time at which the agent looked for processes whose requests are throttled."""
         self.has_throttle_listener = False
         """Whether the agent receives this client's rejections by rate limits."""
+        self.is_stopping = False
+        """Whether the agent is shutting down. Its clients then fail their requests, and the locks look released
+        although their processes still hold them. Neither is reported: the processes turn to the next agent."""
 
     def counts(self) -> dict[str, int]:
         """Return the counts since the agent started.
@@ -175,8 +178,8 @@ class Reply:
 
     def set_exception(self, exception: BaseException, /) -> None:
         assert isinstance(exception, HoldfastError)
-        if self.upstream.core.closing and isinstance(exception, ClientClosed | OutcomeUnknown):
-            return  # The agent is stopping. When the connection closes, the process turns to the next agent.
+        if self.upstream.is_stopping and isinstance(exception, ClientClosed | OutcomeUnknown):
+            return
         if isinstance(exception, Unavailable) and self.upstream.refusal is not None:
             # No router was available because the API key has been rejected, so report that instead.
             definite, exception = exception.definite, copy(self.upstream.refusal)

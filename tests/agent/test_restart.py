@@ -175,15 +175,21 @@ def test_agent_does_not_pass_on_the_error_of_its_own_closed_client(machine: Mach
     assert not wire.got
 
 
-def test_release_that_the_service_has_not_answered_at_shutdown_gets_no_response(machine: Machine) -> None:
+@pytest.mark.parametrize("has_new_key", [False, True])
+@pytest.mark.parametrize("is_moving", [False, True])
+def test_unfinished_release_gets_no_response_at_shutdown(machine: Machine, is_moving: bool, has_new_key: bool) -> None:
     """Only a closed connection makes the SDK wait for the next agent, and send the release again."""
     wire = machine.process()
     lock = held(wire, options=Options(lock_delay_ms=1))
     wire.got.clear()
+    if has_new_key:
+        wire.process.upstream = Machine(machine.world).upstream
     wire.ask(AgentMsg.RELEASE, Release(A, lock.token))
-    machine.world.flush()
+    if is_moving:
+        refuse_once(machine, Code.MOVED)
+    else:
+        machine.world.flush()
     wire.process.on_agent_shutdown()
-    machine.peer.core.release_all()
     machine.peer.core.close()
     assert not wire.got
 
