@@ -121,11 +121,14 @@ def test_release_after_a_move_reports_that_the_lock_had_been_broken(world, peer,
     assert released.error.reason == Reason.FORCED
 
 
-def test_release_fails_if_the_client_is_closed_before_its_next_attempt(world, peer):
-    lock = held(peer.lock(A))
+@pytest.mark.parametrize("has_session", [False, True])
+def test_release_fails_if_the_client_is_closed_before_its_next_attempt(world, peer, has_session):
+    lock = held(peer.lock(A, session=peer.session() if has_session else None))
     postpone(world, 1_000)
     released = lock.release()
     world.settle()
     assert not released.done()
+    peer.core.release_all()
+    world.settle()
     peer.core.close()
     assert isinstance(released.error, ClientClosed)
