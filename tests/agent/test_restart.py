@@ -133,7 +133,7 @@ def test_shutdown_reports_no_loss_to_a_pending_renewal(machine: Machine, is_reus
     lock = held(wire, ttl_ms=30_000, renews=renews)
     wire.got.clear()
     wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
-    wire.process.on_agent_shutdown()
+    machine.agent.shut_down([machine.upstream])
     machine.settle()
     assert not wire.got
     second = after_a_crash(machine)
@@ -153,7 +153,7 @@ def test_shutdown_reports_no_loss_to_a_pending_claim(machine: Machine, is_partia
     wire.got.clear()
     holds = [ClaimedHold(A, earlier.token, 10_000), ClaimedHold(B, own.token, 10_000)]
     wire.ask(AgentMsg.CLAIM, Claim("first", holds, partial=is_partial))
-    wire.process.on_agent_shutdown()
+    second.agent.shut_down([second.upstream])
     second.pass_time(1_000)
     assert not wire.got
 
@@ -169,27 +169,29 @@ def test_agent_does_not_pass_on_the_error_of_its_own_closed_client(machine: Mach
         second.settle()
         wire.got.clear()
         wire.ask(AgentMsg.LOOK, LeaseQuery(A, lock.token, renew=True))
-    wire.process.on_agent_shutdown()
+    second.agent.shut_down([second.upstream])
     second.peer.core.release_all()
     second.peer.core.close()
     assert not wire.got
 
 
-@pytest.mark.parametrize("has_new_key", [False, True])
+@pytest.mark.parametrize("new_key", ["never", "before", "after"])
 @pytest.mark.parametrize("is_moving", [False, True])
-def test_unfinished_release_gets_no_response_at_shutdown(machine: Machine, is_moving: bool, has_new_key: bool) -> None:
+def test_unfinished_release_gets_no_response_at_shutdown(machine: Machine, is_moving: bool, new_key: str) -> None:
     """Only a closed connection makes the SDK wait for the next agent, and send the release again."""
-    wire = machine.process()
+    wire, other_key = machine.process(), Machine(machine.world).upstream
     lock = held(wire, options=Options(lock_delay_ms=1))
     wire.got.clear()
-    if has_new_key:
-        wire.process.upstream = Machine(machine.world).upstream
+    if new_key == "before":
+        wire.process.upstream = other_key
     wire.ask(AgentMsg.RELEASE, Release(A, lock.token))
     if is_moving:
         refuse_once(machine, Code.MOVED)
     else:
         machine.world.flush()
-    wire.process.on_agent_shutdown()
+    if new_key == "after":
+        wire.process.upstream = other_key
+    machine.agent.shut_down([machine.upstream, other_key])
     machine.peer.core.close()
     assert not wire.got
 

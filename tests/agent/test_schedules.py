@@ -67,8 +67,7 @@ class Machine:
     def leave(self) -> None:
         """Shut the agent down gracefully."""
         self.wake()
-        for process in [*self.agent.processes.values()]:
-            process.on_agent_shutdown()
+        self.agent.shut_down([self.upstream])
         self.peer.core.release_all()
         self.world.settle()
         self.kill()

@@ -247,11 +247,9 @@ class Machine:
             ended = asyncio.Event()
             grants.end(ended.set)
             await ended.wait()
-        for process in [*self.agent.processes.values()]:
-            process.on_agent_shutdown()
+        self.agent.shut_down([self.link.upstream])
         for ask in self.watch.asked.values():
             ask.has_left_agent |= ask.process is self.process
-        self.link.upstream.idle_locks.close()
         if any(0 < group.level < DELEGATING_LEVEL for group in self.link.core.groups.values()):
             self._excuse_all()  # Such a group has no operation with which an agent passes its locks on.
         if await self._close_link():
