@@ -13,7 +13,9 @@ import holdfast.sync
 from holdfast import Client
 from holdfast._client.recipes.lock_set import CONTENDED_MS, LOCK_SET_NAMES_MAX
 from holdfast.testing import Simulation
-from holdfast_common.protocol.frames import Kind
+from holdfast_common.protocol.errors import Code
+from holdfast_common.protocol.frames import Kind, encode
+from holdfast_common.protocol.messages import Msg, Refusal
 
 from .wire import Wire, in_use
 
@@ -125,3 +127,25 @@ async def test_set_accepts_maximum_size_and_rejects_invalid_name_lists(client: C
     for wrong in ([], [*names, "more"], "abc"):
         with pytest.raises(holdfast.InvalidArgument):
             client.lock_all(wrong)
+
+
+@pytest.mark.parametrize("refusing", [1, 2])
+async def test_error_of_a_release_that_freed_some_locks_is_not_definite(
+    client: Client, other: Client, wire: Wire, refusing: int
+) -> None:
+    names = {group: wire.names_in(group, 1)[0] for group in (1, 2)}
+    held = await client.lock_all(names.values()).acquire()
+    core, send = wire.link.core, wire.link.send
+
+    def send_or_refuse(message: int, group: int, request: int, body: bytes) -> None:
+        if group == refusing:
+            refusal = encode(Refusal(Code.FORBIDDEN, "not now"))
+            asyncio.get_running_loop().call_soon(core.message, Msg.REFUSED, group, request, refusal)
+        else:
+            send(message, group, request, body)
+
+    wire.link.send = send_or_refuse
+    with pytest.raises(holdfast.Forbidden) as raised:
+        await held.release()
+    assert await in_use(other) == [names[refusing]]
+    assert not raised.value.definite
