@@ -139,8 +139,7 @@ class Program:
         after.on_upstream_ready()
 
     def end_agent(self):
-        for process in self.agent.processes.values():
-            process.on_agent_shutdown()
+        self.agent.shut_down([self.upstream])
         self.world.settle()
         self.agent = None
 
