@@ -241,6 +241,7 @@ class NodeConnections:
                 return await response
         finally:
             del self._pending_responses[connection, request_id]
+            del response  # Its error refers to this frame.
 
     def _new_dialer(self, node: int, via: int) -> Dialer:
         """Return a dialer for the direct connection to a node or, unless ``via`` is 0, for a tunnel to it."""
