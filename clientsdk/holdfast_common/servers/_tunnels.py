@@ -53,13 +53,13 @@ class Tunnel(asyncio.Transport):
         self._owner = owner
         self._address = address
         self._tunnel_id = tunnel_id
-        self._protocol = protocol
+        self._protocol: Connection | None = protocol
+        """The connection, which refers back to the tunnel, or None once the tunnel is closed."""
         self._unsent = bytearray()
         self._sent_bytes = 0
         self._send_limit = WINDOW_BYTES
         self._received_bytes = 0
         self._acknowledged_bytes = 0
-        self._is_closed = False
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         transport = self._owner.outer_connection.transport
@@ -71,7 +71,7 @@ class Tunnel(asyncio.Transport):
         return len(self._unsent)
 
     def is_closing(self) -> bool:
-        return self._is_closed
+        return self._protocol is None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self._unsent += data
@@ -79,7 +79,7 @@ class Tunnel(asyncio.Transport):
 
     def close(self) -> None:
         """Close the tunnel. The other end still receives the data that has fit into the window."""
-        if not self._is_closed:
+        if not self.is_closing():
             self._send(b"", is_last=True)
             self._finish(None)
 
@@ -99,20 +99,20 @@ class Tunnel(asyncio.Transport):
             self._flush()
             if self._received_bytes - self._acknowledged_bytes >= SEGMENT_BYTES_MAX:
                 self._send(b"")
-            if segment.data:
+            if segment.data and self._protocol is not None:
                 self._protocol.data_received(segment.data)
 
     def _flush(self) -> None:
         """Send as much as the flow-control window allows, and pause the writer while data remains."""
-        if self._is_closed:
+        if (protocol := self._protocol) is None:
             return
         while (size := min(len(self._unsent), self._send_limit - self._sent_bytes, SEGMENT_BYTES_MAX)) > 0:
             self._send(bytes(self._unsent[:size]))
             del self._unsent[:size]
-        if self._unsent and not self._protocol.paused:
-            self._protocol.pause_writing()
-        elif not self._unsent and self._protocol.paused:
-            self._protocol.resume_writing()
+        if self._unsent and not protocol.paused:
+            protocol.pause_writing()
+        elif not self._unsent and protocol.paused:
+            protocol.resume_writing()
 
     def _send(self, data: bytes, *, is_last: bool = False) -> None:
         """Send one segment through the relaying node, and acknowledge all bytes received so far."""
@@ -122,9 +122,10 @@ class Tunnel(asyncio.Transport):
         self._owner.outer_connection.send_now(self._owner.kind, 0, self._tunnel_id, encode(segment))
 
     def _finish(self, error: Exception | None) -> None:
-        self._is_closed = True
-        self._owner.open_tunnels.pop((self._address, self._tunnel_id), None)
-        asyncio.get_running_loop().call_soon(self._protocol.connection_lost, error)
+        protocol, self._protocol = self._protocol, None
+        if protocol is not None:  # Any send can abort the outer connection, which closes the tunnel first.
+            del self._owner.open_tunnels[self._address, self._tunnel_id]
+            asyncio.get_running_loop().call_soon(protocol.connection_lost, error)
 
 
 class Tunnels:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import weakref
 
 import pytest
 
@@ -11,6 +12,7 @@ from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.servers._tunnels import WINDOW_BYTES, Tunnels
+from holdfast_common.servers.process import collector_paused
 from holdfast_shard.node.forwarding import Forwarder
 
 TARGET = 2
@@ -89,3 +91,16 @@ async def test_tunnel_to_a_node_of_an_earlier_release_closes_without_reaching_it
     await path.deliver(stalled=path.onward)
     assert path.tunnel.closed
     assert path.onward.written == []
+
+
+async def test_closed_tunnel_is_freed_without_the_garbage_collector() -> None:
+    """Servers freeze their long-lived objects, and rarely collect their cycles."""
+    path = Path()
+    path.tunnel.send(Msg.HELLO, 0, 0, b"")
+    await path.deliver()
+    ends = [weakref.ref(each.transport) for each in (path.tunnel, *path.accepted)]
+    with collector_paused():
+        path.tunnel.abort()
+        await path.deliver()
+        del path.tunnel, path.accepted
+        assert [end() for end in ends] == [None, None]
