@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -245,6 +246,12 @@ class NodeConnections:
 
     def _new_dialer(self, node: int, via: int) -> Dialer:
         """Return a dialer for the direct connection to a node or, unless ``via`` is 0, for a tunnel to it."""
+        address = ""
+
+        def next_address() -> str:
+            nonlocal address
+            address = f"node {node} via {via}" if via else self._address_book.next_address_to_try(node, list(self.live))
+            return address
 
         def hello() -> Hello:
             return Hello(
@@ -255,13 +262,13 @@ class NodeConnections:
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             if via:
-                self.merge_welcome(dialer.address, welcome)
-                is_wanted = self._tunnel_tasks.get((node, via)) is task and node not in self.responsive
+                self.merge_welcome(address, welcome)
+                is_wanted = task() in self._tunnel_tasks.values() and node not in self.responsive
             else:
                 self._address_book.on_welcome(
-                    node, dialer.address, welcome, partial(self._address_book.merge_from, welcome.node)
+                    node, address, welcome, partial(self._address_book.merge_from, welcome.node)
                 )
-                is_wanted = self._dialers.get(node) is task  # unless it has been removed, or has another address
+                is_wanted = task() in self._dialers.values()  # unless it has been removed, or has another address
             if is_wanted:
                 self.welcomes[node] = welcome
                 self._switch_connection(node, via, connection, welcome.levels[1])
@@ -272,9 +279,10 @@ class NodeConnections:
             if not via:
                 log.warning("cannot connect to a node", extra={"node": node, "why": reason})
 
-        tls, joined, task = self._tls, node not in self._initial_nodes, asyncio.current_task()
-        dialer: Dialer = Dialer(
-            lambda: f"node {node} via {via}" if via else self._address_book.next_address_to_try(node, list(self.live)),
+        tls, joined = self._tls, node not in self._initial_nodes
+        task = weakref.ref(asyncio.current_task())  # A cancelled task keeps its traceback, which refers to the dialer.
+        return Dialer(
+            next_address,
             hello,
             tls=lambda: tls.for_node(node, self.cluster_name, joined=joined) if tls is not None else None,
             on_welcome=on_welcome,
@@ -284,7 +292,6 @@ class NodeConnections:
             on_wrong_server=lambda: self._address_book.record_wrong_server(node),
             tunnel=partial(self._open_tunnel, node, via) if via else None,
         )
-        return dialer
 
     def _open_tunnel(self, node: int, via: int, connection: Connection) -> None:
         """Carry ``connection`` to ``node`` inside the existing connection to node ``via``, which relays it."""

@@ -82,7 +82,10 @@ def probed() -> Iterator[ProbedCluster]:
         yield cluster
 
 
-ENDINGS = ("timeout", "deletion", "reset", "close", "bad-input", "break", "revocation", "node-pause", "node-restart")
+ENDINGS = (
+    "timeout", "deletion", "reset", "close", "bad-input", "break", "revocation", "node-pause", "quorum-loss",
+    "node-restart",
+)  # fmt: skip
 
 
 @pytest.mark.parametrize("ending", mostly_long(ENDINGS, fast=3))
@@ -131,6 +134,14 @@ async def test_ended_calls_leave_no_frozen_garbage(probed: ProbedCluster, ending
                 await asyncio.sleep(3)  # The other servers close their links, and begin to dial again.
                 asyncio.get_running_loop().call_later(3, probed.kill, 1, signal.SIGCONT)
                 garbage += await probed.report_and_freeze()
+                await asyncio.to_thread(probed.ready, all_nodes=True)
+            case "quorum-loss":
+                for number in (1, 2):
+                    probed.kill(number)
+                await asyncio.sleep(3)  # The router begins to look for a leader, through tunnels over the third node.
+                garbage += await probed.report_and_freeze()
+                for number in (1, 2):
+                    await asyncio.to_thread(probed.restart, number)
                 await asyncio.to_thread(probed.ready, all_nodes=True)
             case "node-restart":
                 for number in (1, 3):
