@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 import weakref
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
-from holdfast_common.servers._tunnels import WINDOW_BYTES, Tunnels
+from holdfast_common.servers._tunnels import SEGMENT_BYTES_MAX, WINDOW_BYTES, Segment, Tunnels
 from holdfast_common.servers.process import collector_paused
 from holdfast_shard.node.forwarding import Forwarder
 
@@ -104,3 +105,26 @@ async def test_closed_tunnel_is_freed_without_the_garbage_collector() -> None:
         await path.deliver()
         del path.tunnel, path.accepted
         assert [end() for end in ends] == [None, None]
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        pytest.param(lambda tunnel: tunnel.close(), id="close"),
+        pytest.param(lambda tunnel: tunnel.write(bytes(2 * WINDOW_BYTES)), id="write"),
+        pytest.param(lambda tunnel: tunnel.receive(Segment(TARGET, offset=1)), id="gap"),
+        pytest.param(lambda tunnel: tunnel.receive(Segment(TARGET, data=bytes(SEGMENT_BYTES_MAX))), id="acknowledge"),
+    ],
+)
+async def test_tunnel_closes_once_if_its_own_segment_overflows_the_outer_connection(step) -> None:
+    outer, inner = Connection(Mock(), lambda *_: tunnels.close(), unsent_bytes_max=0), Mock()
+    outer.connection_made(Mock(get_write_buffer_size=lambda: 1))
+    outer.pause_writing()
+    tunnels = Tunnels(outer)
+    tunnels.open(TARGET, inner)
+    (tunnel,) = tunnels.open_tunnels.values()
+    step(tunnel)
+    await asyncio.sleep(0)
+    assert outer.closed
+    assert not tunnels.open_tunnels
+    inner.connection_lost.assert_called_once()
