@@ -23,6 +23,9 @@ from tests.system.integration.running import HOLDFAST, environment_in
 
 from .conftest import Served, Visitor
 
+POLL_S = 0.1
+"""The pause between two reads of a page. The console accepts 20 requests per second from a tenant."""
+
 
 @pytest.fixture
 def key(served: Served, visitor: Visitor) -> str:
@@ -107,7 +110,7 @@ def test_host_that_waits_and_then_skips_keeps_the_outcome(visitor: Visitor, clie
             late = pool.submit(try_late)
             wait_until(lambda: client.get("job").waiters, "a waiter")
         late.result()
-    wait_until(lambda: outcomes(visitor) == {"job": "succeeded"}, "the release")
+    wait_until(lambda: outcomes(visitor) == {"job": "succeeded"}, "the release", interval_s=POLL_S)
 
 
 @pytest.mark.long
@@ -118,7 +121,9 @@ def test_stopped_job_becomes_overdue_also_in_the_metrics(
         with client.once(name, every=every):
             pass
     wait_until(
-        lambda: [job["name"] for job in page(visitor, "jobs", troubled=True)["found"]] == ["stops"], "an overdue job"
+        lambda: [job["name"] for job in page(visitor, "jobs", troubled=True)["found"]] == ["stops"],
+        "an overdue job",
+        interval_s=POLL_S,
     )
     found = metrics(served, key)
     assert found["holdfast_job_overdue stops"] == found["holdfast_job_last_outcome stops succeeded"] == 1
@@ -133,7 +138,9 @@ def test_queues_are_counted_over_all_groups_and_paged(
     client.offer(*(f"mail/{number}" for number in range(30)), *(f"{name}export" for name in names))
     with client.claim_any(prefix="mail/"), client.lock("plain"):
         first, found = page(visitor, "queues"), metrics(served, key)
-        wait_until(lambda: visitor.get("/console/activity").json()["used"] == [2, 0, 0], "two held locks")
+        wait_until(
+            lambda: visitor.get("/console/activity").json()["used"] == [2, 0, 0], "two held locks", interval_s=POLL_S
+        )
         assert visitor.get("/console/activity").json()["held_quota"] == 231
     second = page(visitor, "queues", cursor=first["cursor"])
     assert [queue["name"] for queue in first["found"] + second["found"]] == ["mail/", *names]
