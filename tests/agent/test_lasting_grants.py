@@ -185,6 +185,30 @@ def test_lock_is_handed_over_if_the_agent_notices_its_expiry_first(program, relo
     assert not program.is_held(hold)
 
 
+@pytest.mark.parametrize("reloads", [False, True])
+def test_expired_lock_is_handed_over_if_its_process_is_killed_before_it_notices(program, reloads):
+    hold = renewed(program)
+    program.pass_time(2 * TTL_MS, is_stopped=True)
+    if reloads:
+        program.reload_agent()
+    program.agent.processes["program"].on_exit()
+    program.pass_time(TTL_MS, is_stopped=True)
+    assert program.is_held(hold)
+    program.release_elsewhere(hold)
+    assert not program.is_held(hold)
+
+
+@pytest.mark.parametrize("ttl_ms", [TTL_MS, 61_000])
+@pytest.mark.parametrize(("expired_ms", "writes"), [(2_000, 1), (ENDED_REASON_MS + 2_000, 0)])
+def test_exit_costs_a_write_only_for_a_lock_that_has_expired_recently(program, ttl_ms, expired_ms, writes):
+    hold = AgentHold(program.core, NAME, ttl_ms, 0, None, None, False)
+    hold.acquire(Promise(), program)
+    program.pass_time(ttl_ms + expired_ms)
+    program.agent.processes["program"].on_exit()
+    program.pass_time(TTL_MS, is_stopped=True)
+    assert sum(kind in (Kind.SETTLE, Kind.RELEASE) for kind in program.world.kinds()) == writes
+
+
 def stop_at_release(program):
     def ignore():
         assert program.requests[-1] == AgentMsg.RELEASE

@@ -47,6 +47,7 @@ SAVED = {
     "reset-in-repeated-write": "replicas agree although a reset cuts off the first copy of a repeated write",
     "agent-stops-during-adopted-release": "a release takes effect although the next agent stops just after its check",
     "release-after-hand-over-to-next-agent": "the first client frees a lock that was renewed between two agents",
+    "process-killed-after-its-deadline": "the agent hands an expired lock over although its process could not",
     "node-stops-after-last-fault": "a node is restarted although its shutdown outlasts the faults",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
