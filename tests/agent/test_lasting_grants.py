@@ -198,6 +198,24 @@ def test_expired_lock_is_handed_over_if_its_process_is_killed_before_it_notices(
     assert not program.is_held(hold)
 
 
+@pytest.mark.parametrize("calls_exec", [False, True])
+@pytest.mark.parametrize("after_ms", [0, 2 * TTL_MS])
+def test_expired_lock_is_handed_over_once_if_its_process_has_left_the_agent(program, calls_exec, after_ms):
+    hold, process = renewed(program), program.agent.processes["program"]
+    program.pass_time(after_ms, is_stopped=True)
+    settles = program.world.kinds().count(Kind.SETTLE)
+    if calls_exec:
+        process.on_exec()
+    else:
+        for outlet in list(process.outlets):
+            process.disconnected(outlet)
+    program.pass_time(2 * TTL_MS, is_stopped=True)
+    assert program.world.kinds().count(Kind.SETTLE) == settles + 1
+    assert program.is_held(hold)
+    program.release_elsewhere(hold)
+    assert not program.is_held(hold)
+
+
 @pytest.mark.parametrize("ttl_ms", [TTL_MS, 61_000])
 @pytest.mark.parametrize(("expired_ms", "writes"), [(2_000, 1), (ENDED_REASON_MS + 2_000, 0)])
 def test_exit_costs_a_write_only_for_a_lock_that_has_expired_recently(program, ttl_ms, expired_ms, writes):
