@@ -119,12 +119,23 @@ class ListeningSockets:
     def _has_socket_file(self) -> bool:
         return self._socket_stat is not None and _is_same_file(self.path, self._socket_stat)
 
+    def is_taken_over(self) -> bool:
+        """Return whether the path's files were removed and another agent has locked it, even one that has ended."""
+        if self._has_socket_file or self._has_lock_file:
+            return False
+        try:
+            return _lock_path(self.path).lstat().st_size > 0
+        except OSError:
+            return False
+
     def restore(self, accept_from: Callable[[list[socket.socket]], None]) -> None:
         """Recreate the directory, the lock file and the socket if they were removed or replaced.
 
         Raise :class:`Unavailable` if another agent has taken the path, and :class:`InvalidArgument` if creating the
         socket has failed ``FAILURES_MAX`` times in a row.
         """
+        if self.is_taken_over():
+            raise Unavailable(f"another agent serves {self.path}, or has served it since its files were removed")
         try:
             if not self._has_lock_file:
                 old_lock_fd, self.lock_fd = self.lock_fd, _acquire_lock_file(self.path)

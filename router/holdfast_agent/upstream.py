@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -62,6 +63,8 @@ class KeyTransport(AsyncTransport):
         self.keys = self._logins.keys = TransportKeys(api_key)
         self.on_revoked: Callable[[], None] = lambda: None
         """A callback for the revocation of the key. It runs again before each connection with the successor is used."""
+        self.is_replaced: Callable[[], bool] = lambda: False
+        """Returns whether another agent has taken over the socket path."""
 
     def start(self) -> None:
         if self._task is None:
@@ -80,6 +83,7 @@ class KeyTransport(AsyncTransport):
         return self.upstream.refusal
 
     def _on_connected(self, welcome: Welcome, peer: str) -> None:
+        self.send = partial(self._send_unless_replaced, self.send)
         self.welcome = welcome
         self.upstream.tenant_id = welcome.tenant_id or self.upstream.tenant_id
         self.upstream.idle_locks.is_key_accepted, self.upstream.refusal = (
@@ -89,6 +93,17 @@ class KeyTransport(AsyncTransport):
         if self.keys.revocation_error is not None:
             self.on_revoked()
         super()._on_connected(welcome, peer)
+
+    def _send_unless_replaced(
+        self, send: Callable[[int, int, int, bytes], None], kind: int, group: int, request_id: int, body: bytes
+    ) -> None:
+        """Send a message, unless processes may have reclaimed their locks from another agent.
+
+        After a suspension, this agent would give up the locks that have expired on its clock, before any timer could
+        tell it that it has been replaced.
+        """
+        if not self.is_replaced():
+            send(kind, group, request_id, body)
 
     def _on_disconnected(self, peer: str, reason: str) -> None:
         self.upstream.event_counts["upstream_disconnects"] += self.core.connected

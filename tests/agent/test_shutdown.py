@@ -1,12 +1,18 @@
-"""Tests for the calls that are pending when a real agent shuts down."""
+"""Tests for the locks and pending calls that a real agent leaves to the next one."""
 
+import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from urllib.parse import urlsplit
 
 import pytest
 
 import holdfast.sync
+from holdfast._util.clock import boottime_ms
 from holdfast.errors import OutcomeUnknown
+from holdfast_common.protocol.agent import ClaimedHold
+from holdfast_common.protocol.security.lockid import LockID
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 
@@ -89,3 +95,30 @@ def test_acquire_that_waits_for_its_login_goes_to_the_next_agent(proxy, agent):
         with client.lock("pending/login") as lock:
             restarted.result()
             assert lock.held
+
+
+@pytest.mark.parametrize("successor_stays", [True, False])
+def test_replaced_agent_leaves_a_reclaimed_lock_alone_when_it_resumes(service, agent, successor_stays):
+    """On the first agent's clock the lock has expired, but its process relies on it through the second agent."""
+    name, ttl_ms = f"replaced/{successor_stays}", 5_000
+    first = agent.client()
+    token, _ = first.acquire(name, ttl_ms)
+    with holdfast.sync.connect(service.url, service.api_key) as operator, ExitStack() as cleanup:
+        assert operator.get(name).held  # This ends the delegation.
+        lock_id = LockID(first.welcome.tenant, name, token).text(first.welcome.signing_key)
+        agent.process.send_signal(signal.SIGSTOP)
+        cleanup.callback(agent.process.send_signal, signal.SIGCONT)
+        os.waitid(os.P_PID, agent.process.pid, os.WSTOPPED)
+        expired_ms = boottime_ms() + ttl_ms
+        operator.renew(lock_id, ttl=300)  # The second agent may be slow to start.
+        agent.path.unlink()
+        agent.path.with_name("agent.sock.lock").unlink()
+        successor = cleanup.enter_context(RunningAgent(service, agent.path))
+        (claimed,) = successor.client().claim(first.welcome.identity, ClaimedHold(name, token, 300_000))
+        assert claimed.remaining_ms > 200_000
+        if not successor_stays:
+            assert successor.stop() == 0
+        wait_until(lambda: boottime_ms() > expired_ms, "the first agent's deadline")
+        assert agent.stop(signal.SIGCONT) == 69
+        operator.release(lock_id)
+        assert operator.try_lock(name) is None

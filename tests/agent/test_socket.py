@@ -116,6 +116,17 @@ def test_old_agent_does_not_remove_the_socket_of_its_successor(keep, path):
     assert answers(path)
 
 
+def test_path_is_taken_over_only_once_another_agent_has_locked_it(keep, path):
+    first = keep(ListeningSockets.start(path, 0o600))
+    shutil.rmtree(path.parent)
+    assert not first.is_taken_over()
+    path.parent.mkdir()
+    path.with_name("agent.sock.lock").touch()  # A full disk leaves such a file.
+    assert not first.is_taken_over()
+    second = keep(ListeningSockets.start(path, 0o600))
+    assert (first.is_taken_over(), second.is_taken_over()) == (True, False)
+
+
 def test_agent_gives_up_if_a_regular_file_stays_at_its_path(keep, path):
     listening = keep(ListeningSockets.start(path, 0o600))
     path.unlink()

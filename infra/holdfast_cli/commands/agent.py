@@ -41,7 +41,6 @@ from holdfast_common.servers.settings import (
 from holdfast_common.servers.startup import AddressUnavailable
 
 if TYPE_CHECKING:
-    from holdfast_agent.key_client import Settings
     from holdfast_agent.listening import ListeningSockets
     from holdfast_agent.saved import SavedAgent
     from holdfast_agent.server import AgentServer
@@ -119,6 +118,7 @@ def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) 
     from holdfast_agent.key_client import Settings  # noqa: PLC0415 - the agent is not available on every platform
     from holdfast_agent.listening import ListeningSockets  # noqa: PLC0415 - as above
     from holdfast_agent.reload import load_inherited_state  # noqa: PLC0415 - as above
+    from holdfast_agent.server import AgentServer  # noqa: PLC0415 - as above
     from holdfast_common.servers.process import prepare_process  # noqa: PLC0415 - as above
 
     prepare_process(log, 1)
@@ -138,8 +138,8 @@ def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) 
     except InvalidArgument as error:
         raise CommandError(Exit.CONFIG, str(error)) from None
     make_server = partial(
-        _create_server, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
-        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust_store,
+        AgentServer, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
+        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust_store, listener.is_taken_over,
     )  # fmt: skip
     _run_event_loop(_serve(make_server, listener, saved_state, values, load_config))
 
@@ -166,14 +166,6 @@ def _run_event_loop(main: Coroutine[Any, Any, None]) -> None:
 
 def _load_tls(values: Mapping[str, Any], ca_file: Path | str | None, *, required: bool = True) -> TrustStore:
     return TrustStore(ca_file, required=required, certificate=values["cert"], key=values["cert_key"])
-
-
-def _create_server(
-    address: Address, key_files: dict[int, str], settings: Settings, trust_store: TrustStore | None
-) -> AgentServer:
-    from holdfast_agent.server import AgentServer  # noqa: PLC0415 - as above
-
-    return AgentServer(address, key_files, settings, trust_store)
 
 
 async def _serve(
