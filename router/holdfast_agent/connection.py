@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from holdfast.errors import BadMessage, TooLarge
 from holdfast_common.protocol.agent import AgentMsg
+from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection, Splitter
 
 from .callers import PeerCredentials
@@ -25,6 +26,8 @@ UNSENT_BYTES_MAX: Final = 4 << 20
 WRITE_LOOP_ITERATIONS: Final = 3
 """The number of event loop turns within which a transport writes its data, unless the socket is full."""
 _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
+_LOSS_KINDS: Final = frozenset({int(AgentMsg.LOST), int(AgentMsg.CLAIMED), int(Msg.REFUSED)})
+"""The messages that can report a loss."""
 
 
 class Server(Protocol):
@@ -41,11 +44,17 @@ class ProcessConnection:
     """An authenticated connection of a process."""
 
     def __init__(
-        self, server: Server, caller: PeerCredentials, process: Process | None, key_transport: KeyTransport
+        self,
+        server: Server,
+        caller: PeerCredentials,
+        process: Process | None,
+        key_transport: KeyTransport,
+        is_replaced: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the connection. If ``process`` is None, set it later; messages are buffered until
-        :meth:`replay_buffered`."""
+        :meth:`replay_buffered`. ``is_replaced`` returns whether another agent has taken over the socket path."""
         self._server = server
+        self._is_replaced = is_replaced
         self._buffered: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
         self.process = process
         self.key_transport = key_transport
@@ -58,6 +67,8 @@ class ProcessConnection:
         )  # fmt: skip
 
     def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
+        if kind in _LOSS_KINDS and self._is_replaced():
+            return  # The process may have reclaimed the lock from the other agent.
         self.key_transport.flush_delay.on_response(self)
         self.stream.send(kind, group, request_id, body)
 

@@ -11,7 +11,7 @@ import pytest
 import holdfast.sync
 from holdfast._util.clock import boottime_ms
 from holdfast.errors import OutcomeUnknown
-from holdfast_common.protocol.agent import ClaimedHold
+from holdfast_common.protocol.agent import AgentMsg, ClaimedHold, LeaseQuery
 from holdfast_common.protocol.security.lockid import LockID
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
@@ -102,6 +102,7 @@ def test_replaced_agent_leaves_a_reclaimed_lock_alone_when_it_resumes(service, a
     """On the first agent's clock the lock has expired, but its process relies on it through the second agent."""
     name, ttl_ms = f"replaced/{successor_stays}", 5_000
     first = agent.client()
+    first.ask(AgentMsg.LISTEN)
     token, _ = first.acquire(name, ttl_ms)
     with holdfast.sync.connect(service.url, service.api_key) as operator, ExitStack() as cleanup:
         assert operator.get(name).held  # This ends the delegation.
@@ -119,6 +120,10 @@ def test_replaced_agent_leaves_a_reclaimed_lock_alone_when_it_resumes(service, a
         if not successor_stays:
             assert successor.stop() == 0
         wait_until(lambda: boottime_ms() > expired_ms, "the first agent's deadline")
+        query = first.send(AgentMsg.LOOK, LeaseQuery(name, token))
         assert agent.stop(signal.SIGCONT) == 69
+        for read_loss in (first.lost, lambda: first.answer(query)):
+            with pytest.raises(ConnectionError):
+                read_loss()
         operator.release(lock_id)
         assert operator.try_lock(name) is None
