@@ -59,6 +59,8 @@ class ListeningSockets:
         self._socket_stat: os.stat_result | None = None
         """The ``stat`` result of the socket file through which processes reach the agent."""
         self._failures = 0
+        self._was_path_used = True
+        """Whether the lock file named an earlier agent when this one started."""
 
     @classmethod
     def start(cls, path: Path, mode: int) -> Self:
@@ -75,7 +77,9 @@ class ListeningSockets:
             )
         try:
             _check_replaceable(path)
+            was_used = _names_an_agent(path)
             listening_sockets = cls(path, mode, _acquire_lock_file(path))
+            listening_sockets._was_path_used = was_used
             if activated is not None:
                 listening_sockets._adopt(activated, is_own=False)
             else:
@@ -121,12 +125,7 @@ class ListeningSockets:
 
     def is_taken_over(self) -> bool:
         """Return whether the path's files were removed and another agent has locked it, even one that has ended."""
-        if self._has_socket_file or self._has_lock_file:
-            return False
-        try:
-            return _lock_path(self.path).lstat().st_size > 0
-        except OSError:
-            return False
+        return not (self._has_socket_file or self._has_lock_file) and _names_an_agent(self.path)
 
     def restore(self, accept_from: Callable[[list[socket.socket]], None]) -> None:
         """Recreate the directory, the lock file and the socket if they were removed or replaced.
@@ -185,6 +184,12 @@ class ListeningSockets:
             ):
                 self.path.unlink()
 
+    def undo_start(self) -> None:
+        """Leave the path without having served it, so that an agent whose files were removed can continue."""
+        self.remove()
+        if not self._was_path_used:
+            os.ftruncate(self.lock_fd, 0)
+
 
 def _is_same_file(path: Path, file: os.stat_result) -> bool:
     """Return whether the path still leads to this file. If that cannot be determined, return True."""
@@ -214,6 +219,14 @@ def _listener_pid(path: Path) -> int | None:
 
 def _lock_path(path: Path) -> Path:
     return path.with_name(path.name + ".lock")
+
+
+def _names_an_agent(path: Path) -> bool:
+    """Return whether the path's lock file contains a process id."""
+    try:
+        return _lock_path(path).lstat().st_size > 0
+    except OSError:
+        return False
 
 
 def _acquire_lock_file(path: Path) -> int:

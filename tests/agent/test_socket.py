@@ -29,9 +29,13 @@ def keep():
     kept = []
     yield lambda listening: kept.append(listening) or listening
     for listening in kept:
-        os.close(listening.lock_fd)
-        for each in listening.sockets:
-            each.close()
+        close(listening)
+
+
+def close(listening):
+    os.close(listening.lock_fd)
+    for each in listening.sockets:
+        each.close()
 
 
 def mode_of(path):
@@ -125,6 +129,17 @@ def test_path_is_taken_over_only_once_another_agent_has_locked_it(keep, path):
     assert not first.is_taken_over()
     second = keep(ListeningSockets.start(path, 0o600))
     assert (first.is_taken_over(), second.is_taken_over()) == (True, False)
+
+
+@pytest.mark.parametrize("second_has_served", [False, True])
+def test_failed_start_neither_takes_the_path_over_nor_hides_a_takeover(keep, path, second_has_served):
+    first = keep(ListeningSockets.start(path, 0o600))
+    shutil.rmtree(path.parent)
+    for has_served in (second_has_served, False):
+        other = ListeningSockets.start(path, 0o600)
+        other.remove() if has_served else other.undo_start()
+        close(other)
+    assert first.is_taken_over() == second_has_served
 
 
 def test_agent_gives_up_if_a_regular_file_stays_at_its_path(keep, path):

@@ -194,7 +194,7 @@ async def _serve(
             await telemetry.listen()
     except (SettingError, AddressUnavailable) as error:
         if saved_state is None:
-            listener.remove()
+            listener.undo_start()
             raise CommandError(
                 Exit.CONFIG if isinstance(error, SettingError) else Exit.UNAVAILABLE, str(error)
             ) from None
