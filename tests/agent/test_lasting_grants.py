@@ -8,7 +8,7 @@ from holdfast.core.agent.hold import AgentHold
 from holdfast.core.call import Call
 from holdfast.errors import OutcomeUnknown, Unavailable
 from holdfast_common.protocol.agent import AgentMsg
-from holdfast_common.protocol.frames import Kind, Options
+from holdfast_common.protocol.frames import Kind, Options, Reason
 from holdfast_common.protocol.limits import ENDED_REASON_MS
 from tests.sdk.world import Promise
 
@@ -225,6 +225,19 @@ def test_exit_costs_a_write_only_for_a_lock_that_has_expired_recently(program, t
     program.agent.processes["program"].on_exit()
     program.pass_time(TTL_MS, is_stopped=True)
     assert sum(kind in (Kind.SETTLE, Kind.RELEASE) for kind in program.world.kinds()) == writes
+
+
+@pytest.mark.parametrize(("renews", "is_id_exposed"), [(False, True), (True, True), (True, False)])
+def test_pending_renewal_reports_the_expiry_for_which_the_process_gave_the_lock_up(program, renews, is_id_exposed):
+    """The process's deadline is earlier than the agent's, which takes the lock for released."""
+    hold, renewal = program.acquire(listens=True, renews=renews), Promise()
+    hold.is_id_exposed = is_id_exposed
+    (peer,) = (each for each in program.world.peers if each.core is program.upstream.core)
+    peer.cut()
+    program.core.after(TICK_MS, hold.expire)
+    peer.core.after(1_000, peer.connect)
+    hold.renew(renewal)
+    assert renewal.error.reason == hold.reason == Reason.EXPIRED
 
 
 def stop_at_release(program):
