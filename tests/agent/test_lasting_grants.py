@@ -228,10 +228,15 @@ def test_exit_costs_a_write_only_for_a_lock_that_has_expired_recently(program, t
 
 
 @pytest.mark.parametrize(("renews", "is_id_exposed"), [(False, True), (True, True), (True, False)])
-def test_pending_renewal_reports_the_expiry_for_which_the_process_gave_the_lock_up(program, renews, is_id_exposed):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_pending_renewal_reports_why_the_process_gave_the_lock_up(program, renews, is_id_exposed, restarts):
     """The process's deadline is earlier than the agent's, which takes the lock for released."""
     hold, renewal = program.acquire(listens=True, renews=renews), Promise()
     hold.is_id_exposed = is_id_exposed
+    if restarts:
+        program.end_agent()
+        program.start_agent("second")
+        hold.renew(Promise())
     (peer,) = (each for each in program.world.peers if each.core is program.upstream.core)
     peer.cut()
     program.core.after(TICK_MS, hold.expire)
