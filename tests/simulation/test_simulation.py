@@ -48,6 +48,7 @@ SAVED = {
     "agent-stops-during-adopted-release": "a release takes effect although the next agent stops just after its check",
     "release-after-hand-over-to-next-agent": "the first client frees a lock that was renewed between two agents",
     "process-killed-after-its-deadline": "the agent hands an expired lock over although its process could not",
+    "hand-over-during-adoption": "an expired lock is handed over although an outage delays its adoption",
     "node-stops-after-last-fault": "a node is restarted although its shutdown outlasts the faults",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
