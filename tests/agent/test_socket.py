@@ -7,6 +7,7 @@ import shutil
 import signal
 import socket
 import stat
+import subprocess
 
 import pytest
 
@@ -190,3 +191,19 @@ def test_running_agent_exits_when_another_agent_takes_over_its_socket_path(keep,
     keep(ListeningSockets.start(agent.path, 0o600))
     assert agent.stop(signal.SIGCONT) == 69
     assert answers(agent.path)
+
+
+@pytest.mark.long
+def test_agent_continues_if_another_one_fails_to_start_at_its_removed_socket(agent):
+    agent.process.send_signal(signal.SIGSTOP)
+    try:
+        os.waitid(os.P_PID, agent.process.pid, os.WSTOPPED)
+        agent.path.unlink()
+        agent.path.with_name("agent.sock.lock").unlink()
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            command = [HOLDFAST, "agent", "--listen", str(agent.path), f"--metrics=127.0.0.1:{taken.getsockname()[1]}"]
+            failed = subprocess.run(command, env=agent.environment, capture_output=True, timeout=60, check=False)
+    finally:
+        agent.process.send_signal(signal.SIGCONT)
+    assert (failed.returncode, b"cannot listen on" in failed.stderr) == (69, True)
+    wait_until(lambda: agent.is_ready() and answers(agent.path), "the new socket")
