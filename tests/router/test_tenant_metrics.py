@@ -19,6 +19,8 @@ from tests.router.routers import OTHER, PREFIXED, Node
 from tests.support.polling import until
 from tests.system.integration.running import HOLDFAST, environment_in
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
@@ -251,5 +253,5 @@ async def test_forbidden_operations_of_a_blocking_client_are_counted_when_it_clo
 @pytest.mark.long
 async def test_usage_below_level_5_marks_the_uncounted_figures_as_partial(shop, monkeypatch):
     assert (await shop.usage()).partial == []
-    monkeypatch.setattr("holdfast_router.admin.usage.HARDENED_LEVEL", NEWEST + 1)
+    monkeypatch.setattr("holdfast_router.admin.usage.FAILURE_COUNTS_LEVEL", NEWEST + 1)
     assert (await shop.usage()).partial == ["timeouts", "failed", "wait"]

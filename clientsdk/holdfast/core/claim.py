@@ -16,7 +16,7 @@ from holdfast_common.protocol.frames import (
     Reason,
     Status,
 )
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.levels import RECIPES_LEVEL, SLOT_MOVES_LEVEL
 
 from .client import ClientCore
 from .grant import OK, WAITING
@@ -53,7 +53,7 @@ class ClaimHold(Hold):
     def issue(self, lease: int, wait_ms: int) -> None:
         """Add the CLAIM to a batch, with flags in its token column, once the group is known to support claims."""
         group = self.group = self._claim_group
-        if group.level < COORDINATING_LEVEL:
+        if group.level < RECIPES_LEVEL:
             error = level_refusal(group, self._deadline_ms)
             if error is None:
                 self.core.after(MOVED_RETRY_MS, partial(self._retry_attempt, self._attempt))
@@ -64,7 +64,7 @@ class ClaimHold(Hold):
         flags = FOLLOWS_SLOT_TABLE
         if self._listener is None:
             # Below level 5, any token other than 0 means that a lock object relies on the grant.
-            flags = FOLLOWS_SLOT_TABLE_NOT_SDK_HELD if group.level >= HARDENED_LEVEL else 0
+            flags = FOLLOWS_SLOT_TABLE_NOT_SDK_HELD if group.level >= SLOT_MOVES_LEVEL else 0
         batch = group.writes.call(self, CLAIM, self._prefix, 0, flags, self.ttl_ms, wait_ms, self.options)
         self._batch, self._batch_index = batch, len(batch.callers) - 1
         if self.trace is not None:
@@ -80,7 +80,7 @@ class ClaimHold(Hold):
             names = self.options.cursor.split("\n")
             self.possibly_free = [names[index] for index in detail[3]]
         super().on_response(kind, status, token, deadline_ms, detail, seq, sent_ms)
-        if self.state is WAITING and self._level < HARDENED_LEVEL <= self.group.level:
+        if self.state is WAITING and self._level < SLOT_MOVES_LEVEL <= self.group.level:
             # The group counts a claim from before its upgrade as one that ignores the slot table, and would keep all
             # its slots for it. Tickets are queried after each new level, so a response always leads here.
             self.on_lease_ended(Reason.NONE, "")

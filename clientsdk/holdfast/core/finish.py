@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from holdfast.errors import HoldfastError, LockLost, OutcomeUnknown, Rejected
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, Reason, Status
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import FINISH_LEVEL
 from holdfast_common.protocol.limits import MARK_TTL_MS_MAX
 
 from .client import ClientCore
@@ -104,7 +104,7 @@ class Finish:
         group, record = self._core.group_of(self._name), self._record
         if self._has_record_response:
             batch = group.writes.call(self, Kind.RELEASE.value, self._name, 0, self._token)
-        elif group.level >= HARDENED_LEVEL:
+        elif group.level >= FINISH_LEVEL:
             batch = group.writes.call(
                 self, Kind.FINISH.value, self._name, record.kind.value, self._token, record.ttl_ms, record.value,
                 request_options(self._request_id),

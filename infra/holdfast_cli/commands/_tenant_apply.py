@@ -30,7 +30,7 @@ from holdfast_common.protocol.errors import (
     Throttled,
     Unavailable,
 )
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL
 from holdfast_common.protocol.limits import TENANTS_MAX
 from holdfast_common.protocol.tenants import DEFAULT_PLAN, DEFAULT_POOL_NAME, OPERATOR
 from holdfast_common.protocol.text._toml import parse_toml, suggest_name
@@ -192,11 +192,11 @@ async def _check_old_levels(admin: Admin, tenant_file: TenantFile, changes: list
     versions = {each.id: pythons_where_printable(each.after.get("display", "")) for each in changes}
     tenants = [tenant for tenant, pythons in versions.items() if not pythons or is_version_dependent(pythons)]
     try:
-        if not tenants or (await admin.cluster()).level >= HARDENED_LEVEL:
+        if not tenants or (await admin.cluster()).level >= PORTABLE_TEXT_LEVEL:
             return
     except Conflict:
         pass  # The router's release is older than that level.
-    reason = f"below level {HARDENED_LEVEL}, display must be printable in Unicode 14: run 'holdfast upgrade'"
+    reason = f"below level {PORTABLE_TEXT_LEVEL}, display must be printable in Unicode 14: run 'holdfast upgrade'"
     for tenant in tenants:
         tenant_file.reject(tenant, reason)
 

@@ -22,7 +22,7 @@ from holdfast_common.protocol.admin.requests import AdminResult, Done
 from holdfast_common.protocol.changes import Action, Changed
 from holdfast_common.protocol.errors import Conflict, InvalidArgument, Unavailable
 from holdfast_common.protocol.layout import check_replica_count
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import CLUSTER_CHANGES_LEVEL
 from holdfast_common.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
 from holdfast_common.protocol.messages import META_GROUP, GroupRole
 from holdfast_common.protocol.security.join_tokens import new_join_token
@@ -92,8 +92,10 @@ class ClusterAdmin:
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         if level is None:
             raise Unavailable("the meta group has no leader: try again")
-        if level < HARDENED_LEVEL:
-            raise Conflict(f"nodes and replicas can be changed from level {HARDENED_LEVEL} on: run 'holdfast upgrade'")
+        if level < CLUSTER_CHANGES_LEVEL:
+            raise Conflict(
+                f"nodes and replicas can be changed from level {CLUSTER_CHANGES_LEVEL} on: run 'holdfast upgrade'"
+            )
         return await self._metadata.apply(operator, address, action, request_id=request_id)
 
 

@@ -12,7 +12,7 @@ from holdfast_common.protocol._recipes import ONLY_TROUBLED, JobPage, JobView, Q
 from holdfast_common.protocol.batches import page_options
 from holdfast_common.protocol.errors import HoldfastError, InvalidArgument
 from holdfast_common.protocol.frames import Kind
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
+from holdfast_common.protocol.levels import JOB_RUNS_LEVEL
 from holdfast_common.protocol.messages import GroupRole
 
 from ..meta.client import InternalClient, detail_of
@@ -81,7 +81,7 @@ class RecipeReader:
     async def jobs(
         self, tenant: int, limit: int, *, prefix: str = "", after: str = "", only_troubled: bool = False, charged: bool
     ) -> Jobs:
-        result = Jobs(all(role.level >= DISTRIBUTED_LEVEL for role in self._roles()))
+        result = Jobs(all(role.level >= JOB_RUNS_LEVEL for role in self._roles()))
         clock = asyncio.get_running_loop().time
         deadline = clock() + SCAN_S
         ends: list[str] = []

@@ -13,7 +13,7 @@ import msgspec
 from holdfast_common.protocol.admin.requests import AddressUse, KeyUsage, Percentiles, QuotaUse, TenantUsage
 from holdfast_common.protocol.errors import Conflict, HoldfastError, Unavailable
 from holdfast_common.protocol.frames import DURATION_BUCKETS, Kind, Reason, Totals
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.levels import FAILURE_COUNTS_LEVEL, USAGE_LEVEL
 from holdfast_common.protocol.messages import META_GROUP, GroupRole
 from holdfast_common.protocol.tenants import KeyRole, Principal, Tenant
 from holdfast_common.protocol.usage import (
@@ -94,10 +94,8 @@ class UsageAdmin:
     def check_level(self, data_name: str) -> None:
         """Raise :class:`Conflict` if the cluster has not been upgraded to the level that stores the requested data.
         ``data_name`` describes that data."""
-        if any(role.level < COORDINATING_LEVEL for role in self._roles()):
-            raise Conflict(
-                f"a cluster below level {COORDINATING_LEVEL} does not store {data_name}: run 'holdfast upgrade'"
-            )
+        if any(role.level < USAGE_LEVEL for role in self._roles()):
+            raise Conflict(f"a cluster below level {USAGE_LEVEL} does not store {data_name}: run 'holdfast upgrade'")
 
     async def tenants(self, tenants: Sequence[Tenant]) -> list[TenantUsage]:
         """Return the usage of each tenant.
@@ -115,7 +113,7 @@ class UsageAdmin:
             self._handovers(numbers, tenants_by_group),
         )
         incomplete = [*(() if _have_reported(routers) else _ROUTER_FIELDS), *(() if has_all_nodes else ("handover",))]
-        if any(role.level < HARDENED_LEVEL for role in self._roles()):
+        if any(role.level < FAILURE_COUNTS_LEVEL for role in self._roles()):
             incomplete += _LEVEL_5_FIELDS
         return [
             _tenant_usage(tenant, reported[index], groups[tenant.number], handovers[tenant.number], incomplete)
@@ -167,7 +165,7 @@ class UsageAdmin:
 
         Each of the first two is None if a group does not respond or does not store usage.
         """
-        if any(role.level < COORDINATING_LEVEL for role in self._roles()):
+        if any(role.level < USAGE_LEVEL for role in self._roles()):
             return None, None, False
         meta_result, *group_results = await asyncio.gather(
             _none_if_unavailable(self._read_router_usage([tenant], WITH_KEYS)),

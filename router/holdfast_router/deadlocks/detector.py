@@ -23,7 +23,7 @@ from holdfast_common.protocol.deadlocks import (
 )
 from holdfast_common.protocol.errors import BadMessage, HoldfastError, TooLarge
 from holdfast_common.protocol.frames import DECODE_ERRORS, Kind, LockView, Mode, WaiterView, encode
-from holdfast_common.protocol.levels import COORDINATING_LEVEL
+from holdfast_common.protocol.levels import CALLERS_LEVEL
 from holdfast_common.protocol.messages import GroupRole, Msg, refusal_of
 from holdfast_common.protocol.process_info import unpack_process
 from holdfast_common.protocol.security.permissions import check_permission, check_tenant
@@ -216,7 +216,7 @@ class Deadlocks:
     async def _read_locks(self, tenant: int, names: set[str], queued: set[str]) -> dict[str, LockState]:
         """Read the locks, and the head of the queue for those in ``queued``. Omit locks that cannot be read."""
         locks: dict[str, LockState] = {}
-        upgraded_groups = {role.group for role in self._roles() if role.level >= COORDINATING_LEVEL}
+        upgraded_groups = {role.group for role in self._roles() if role.level >= CALLERS_LEVEL}
         query = partial(read_lock, self._internal, self._directory.locate, tenant, wait_s=READ_S, charged=True)
 
         async def read(name: str) -> None:

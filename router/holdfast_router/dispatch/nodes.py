@@ -18,7 +18,7 @@ import msgspec
 
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.layout import Layout
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL, SUPPORTED_LEVELS
+from holdfast_common.protocol.levels import ROUTER_PEERS_LEVEL, SUPPORTED_LEVELS, TUNNELS_LEVEL
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import (
     META_GROUP,
@@ -165,7 +165,7 @@ class NodeConnections:
         }
         wanted = {(node, link.relay_node) for node, link in self._links.items() if link.relay_node}
         if not responsive.issuperset(addresses):
-            forwarders = {node for node in responsive if self.levels[node] >= DISTRIBUTED_LEVEL}
+            forwarders = {node for node in responsive if self.levels[node] >= TUNNELS_LEVEL}
             wanted |= choose_detours(self._members(), self._leaders(), responsive, forwarders)
         wanted = {(node, via) for node, via in wanted if node in addresses}
         for detour in sorted(self._tunnel_tasks.keys() - wanted):
@@ -309,7 +309,7 @@ class NodeConnections:
         connection.receivers[Msg.TIMES] = self._on_times
         self.live[node], self.levels[node] = connection, level
         self._links[node] = _NodeLink(via, Tunnels(connection))
-        if level >= HARDENED_LEVEL:
+        if level >= ROUTER_PEERS_LEVEL:
             self._peers.node_up(node, connection)
         self._on_up()
 

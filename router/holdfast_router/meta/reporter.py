@@ -12,7 +12,7 @@ from typing import Final
 from holdfast_common.protocol.batches import command_options
 from holdfast_common.protocol.errors import HoldfastError, Unavailable
 from holdfast_common.protocol.frames import Kind, Status, encode
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.levels import FAILURE_COUNTS_LEVEL, USAGE_LEVEL
 from holdfast_common.protocol.messages import META_GROUP, GroupRole
 from holdfast_common.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
 
@@ -77,8 +77,8 @@ class KeyReporter:
                     await self._send_pending()
                     parts = self._collect(remaining)
                     # Usage from before the upgrade to this level is discarded, as it is in the shard groups.
-                    if parts and level is not None and level >= COORDINATING_LEVEL:
-                        if level < HARDENED_LEVEL:
+                    if parts and level is not None and level >= USAGE_LEVEL:
+                        if level < FAILURE_COUNTS_LEVEL:
                             parts = [TenantReport(part.tenant, part.rate, part.keys) for part in parts]
                         self._seq += 1
                         self._pending_report = RouterReport(self._identity, self._seq, parts)

@@ -15,11 +15,7 @@ from math import inf
 from typing import Final
 
 from holdfast_common.protocol.frames import decoder
-from holdfast_common.protocol.levels import (
-    CLIENTS_PER_SECOND_BITS,
-    DELEGATING_LEVEL,
-    TOKENS_PER_SECOND_BITS,
-)
+from holdfast_common.protocol.levels import CLIENTS_PER_SECOND_BITS, STAMP_CLOCK_LEVEL, TOKENS_PER_SECOND_BITS
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import slot_owners
 from holdfast_shard.machine.snapshots.format import (
@@ -78,7 +74,7 @@ class SnapshotIndex:
 def _highest_stamp(globals_row: GlobalsRow) -> int:
     """Return the latest timestamp that a snapshot implies by its group clock, tokens or client numbers."""
     stamp = globals_row.head.stamp
-    if stamp and globals_row.head.level >= DELEGATING_LEVEL:
+    if stamp and globals_row.head.level >= STAMP_CLOCK_LEVEL:
         # Only a new leader writes a timestamp, so the last one may be months old.
         stamp += (globals_row.clock - globals_row.head.lifted_ms) // 1000
     for row in globals_row.tenants:

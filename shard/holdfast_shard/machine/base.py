@@ -256,7 +256,7 @@ class BaseMachine(ABC):
             self.level += 1
             self._on_level_raised()
         if (
-            self.level >= levels.REVOKING_LEVEL
+            self.level >= levels.STAMPS_LEVEL
             and levels.STAMP_MIN <= control.stamp <= levels.STAMP_MAX
             and control.stamp > self.stamp
         ):
@@ -264,7 +264,7 @@ class BaseMachine(ABC):
             self._on_stamp_raised()
 
     def _apply_group_request(self, group_request: bytes) -> bytes:
-        decode = decode_stamped_with_caller if self.level >= levels.COORDINATING_LEVEL else decode_group_request
+        decode = decode_stamped_with_caller if self.level >= levels.CALLERS_LEVEL else decode_group_request
         try:
             batches: Sequence[Stamped] = decode(group_request)
         except DECODE_ERRORS:

@@ -49,11 +49,16 @@ from holdfast_common.protocol.frames import (
 )
 from holdfast_common.protocol.layout import Layout
 from holdfast_common.protocol.levels import (
-    COORDINATING_LEVEL,
-    DISTRIBUTED_LEVEL,
-    HARDENED_LEVEL,
+    BACKUPS_LEVEL,
+    CLUSTER_ACTIONS_LEVEL,
+    CLUSTER_CHANGES_LEVEL,
+    FAILURE_COUNTS_LEVEL,
     NEWEST,
-    REVOKING_LEVEL,
+    POOLS_AND_KEY_EXPIRY_LEVEL,
+    PORTABLE_TEXT_LEVEL,
+    SEPARATE_TENANTS_LEVEL,
+    STAMPS_LEVEL,
+    USAGE_LEVEL,
 )
 from holdfast_common.protocol.limits import CHANGE_BYTES_MAX
 from holdfast_common.protocol.messages import (
@@ -183,7 +188,7 @@ class MetaMachine(BaseMachine):
 
     def _on_level_raised(self) -> None:
         self.tenancy.rules = TextRules(self.level, self._python_version)
-        if self.level == REVOKING_LEVEL:
+        if self.level == SEPARATE_TENANTS_LEVEL:
             self.tenancy.upgrade_level()
 
     def _on_stamp_raised(self) -> None:
@@ -219,11 +224,11 @@ class MetaMachine(BaseMachine):
                 statuses.append(Status.INVALID if changed.code else Status.OK)
             elif kind == Kind.REPORT:
                 statuses.append(self._on_quota_report(command))
-            elif kind == Kind.METER and self.level >= COORDINATING_LEVEL:
+            elif kind == Kind.METER and self.level >= USAGE_LEVEL:
                 statuses.append(self._on_router_report(command))
-            elif kind == Kind.ARRANGE and self.level >= HARDENED_LEVEL:
+            elif kind == Kind.ARRANGE and self.level >= CLUSTER_CHANGES_LEVEL:
                 statuses.append(self._on_arrange(command))
-            elif kind == Kind.JOIN and self.level >= HARDENED_LEVEL:
+            elif kind == Kind.JOIN and self.level >= CLUSTER_CHANGES_LEVEL:
                 statuses.append(self._on_join(command))
             elif kind == Kind.MOVE and (self.layout.wanted_groups or self.layout.added_pools):
                 statuses.append(self._on_move(command))
@@ -248,8 +253,8 @@ class MetaMachine(BaseMachine):
 
     def check_join(self, join: Join) -> list[int]:
         """Return the nodes that a new node would replace, or raise :class:`HoldfastError` if it may not join."""
-        if self.level < HARDENED_LEVEL:
-            raise Conflict(f"nodes can join only from level {HARDENED_LEVEL} on: run 'holdfast upgrade' first")
+        if self.level < CLUSTER_CHANGES_LEVEL:
+            raise Conflict(f"nodes can join only from level {CLUSTER_CHANGES_LEVEL} on: run 'holdfast upgrade' first")
         replaced = self._layout.check_join(join, self._record.nodes)
         if not self._is_address(join.address):
             raise InvalidArgument(f"a node's address must be HOST:PORT with at most {ADDRESS_BYTES_MAX} characters")
@@ -296,11 +301,13 @@ class MetaMachine(BaseMachine):
             change = _decode_change_at(self.level, encoded)
         except DECODE_ERRORS as error:
             # The response is part of the digest, and the wording of the error depends on the msgspec version.
-            message = "the change cannot be decoded" if self.level >= HARDENED_LEVEL else f"this is no change: {error}"
+            message = (
+                "the change cannot be decoded" if self.level >= PORTABLE_TEXT_LEVEL else f"this is no change: {error}"
+            )
             return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
         response, has_changed = self.tenancy.change(change, version, self._layout)
-        if self.level >= HARDENED_LEVEL and not response.code and _is_backup_completion(change):
+        if self.level >= BACKUPS_LEVEL and not response.code and _is_backup_completion(change):
             self._layout.backed_up_ms = max(change.when_ms, 0)
         if has_changed:
             self._record = replace(self._record, version=version)
@@ -384,7 +391,9 @@ class MetaMachine(BaseMachine):
     def _on_router_report(self, encoded: bytes) -> int:
         try:
             report = (
-                decode_full_router_report(encoded) if self.level >= HARDENED_LEVEL else decode_router_report(encoded)
+                decode_full_router_report(encoded)
+                if self.level >= FAILURE_COUNTS_LEVEL
+                else decode_router_report(encoded)
             )
         except DECODE_ERRORS:
             return Status.INVALID
@@ -397,7 +406,7 @@ class MetaMachine(BaseMachine):
         if is_well_formed(stamped) and stamped.tenant == 0:
             if batch.kinds == bytes([Kind.AUDIT]):
                 return self._read_audit(audit_query_of(batch))
-            if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= COORDINATING_LEVEL:
+            if set(batch.kinds) == {Kind.USAGE} and count <= TENANTS_PER_READ_MAX and self.level >= USAGE_LEVEL:
                 return self._read_usage(batch)
         return uniform_answers(count, Status.INVALID)
 
@@ -429,7 +438,7 @@ class MetaMachine(BaseMachine):
             self.digest_index,
         )
         head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *common_fields)
-        if self.level >= REVOKING_LEVEL:
+        if self.level >= STAMPS_LEVEL:
             head = (SNAPSHOT_VERSION, *common_fields, self.level, self.stamp)
         layout = self._layout.rows()
         key_use_count, key_use = self._key_usage_rows()
@@ -443,7 +452,7 @@ class MetaMachine(BaseMachine):
         return map(encode, chain(first, _in_parts(shares, part_count), self.tenancy.rows(), layout, key_use))
 
     def _key_usage_rows(self) -> tuple[int, Iterator[object]]:
-        return self._key_usage.rows() if self.level >= COORDINATING_LEVEL else (0, iter(()))
+        return self._key_usage.rows() if self.level >= USAGE_LEVEL else (0, iter(()))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot from :meth:`export`.
@@ -473,7 +482,7 @@ class MetaMachine(BaseMachine):
             yield from map(tenancy.load_row, rows[shares_end + 1 : tenancy_end])
             layout = LayoutState.from_rows(record, rows[tenancy_end:layout_end])
             key_use = KeyUse()
-            if head.level >= COORDINATING_LEVEL:
+            if head.level >= USAGE_LEVEL:
                 key_use = KeyUse.from_rows([rows[layout_end]])
                 yield from map(key_use.load_row, rows[layout_end + 1 :])
             groups, quotas, next_number = _quota_share_inputs(record, tenancy)
@@ -539,9 +548,9 @@ def _in_parts(shares: Iterator[ShareRow], count: int) -> Iterator[list[ShareRow]
 
 
 def _decode_change_at(level: int, encoded: bytes) -> Change:
-    if level >= DISTRIBUTED_LEVEL:
+    if level >= POOLS_AND_KEY_EXPIRY_LEVEL:
         return decode_change(encoded)
-    return decode_change_without_expiry(encoded) if level >= HARDENED_LEVEL else decode_tenancy_change(encoded)
+    return decode_change_without_expiry(encoded) if level >= CLUSTER_ACTIONS_LEVEL else decode_tenancy_change(encoded)
 
 
 def _is_backup_completion(change: Change) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
+from holdfast_common.protocol.levels import TUNNELS_LEVEL
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.servers._tunnels import Tunnels, decode_segment, reject
@@ -32,7 +32,7 @@ class Forwarder:
 
     def add_peer(self, node: int, connection: Connection, level: int) -> None:
         """Use a new connection to another node, which supports ``level``."""
-        if level >= DISTRIBUTED_LEVEL:
+        if level >= TUNNELS_LEVEL:
             _register(self._peers, node, connection)
             connection.receivers[Msg.TO_ROUTER] = partial(_forward, connection, node, self._routers, Msg.TO_ROUTER)
             # If the connection closes, the listener closes these tunnels like any connection that has gone silent.

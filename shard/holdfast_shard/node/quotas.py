@@ -20,7 +20,7 @@ import msgspec
 from holdfast_common.protocol.batches import command_options, internal_request
 from holdfast_common.protocol.errors import WrongCluster
 from holdfast_common.protocol.frames import ALLOWS_HANDOVERS, Kind, Options, encode
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, SUPPORTED_LEVELS
+from holdfast_common.protocol.levels import SUPPORTED_LEVELS, USAGE_LEVEL
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
 from holdfast_common.protocol.security.tls import Certificates
@@ -268,7 +268,7 @@ class QuotaBalancer:
     def _send_tenant_ids(self, now: float) -> None:
         """Send the tenant IDs to the nodes that do not vote in the meta group, which need them as metric labels."""
         machine = self._machine
-        if machine.level < COORDINATING_LEVEL:
+        if machine.level < USAGE_LEVEL:
             return
         for node, connection in self._connections.items():
             tenancy = machine.tenancy

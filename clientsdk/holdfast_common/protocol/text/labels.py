@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast_common.protocol.changes import Action, CreateKey, CreateTenant, SetTenant
 from holdfast_common.protocol.errors import InvalidArgument
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL
 
 from .characters import is_version_dependent, pythons_where_printable
 
@@ -20,8 +20,8 @@ def check_portable_labels(action: Action) -> None:
                 each for each in dict.fromkeys(label) if is_version_dependent(pythons_where_printable(each))
             )
             raise InvalidArgument(
-                f"below level {HARDENED_LEVEL}, the names of tenants, plans and keys and the prefixes of keys must "
-                "consist "
+                f"below level {PORTABLE_TEXT_LEVEL}, the names of tenants, plans and keys and the prefixes of keys "
+                "must consist "
                 f"of characters of Unicode 14, got U+{ord(character):04X}: leave it out, or run 'holdfast upgrade'"
             )
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.errors import Unavailable
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
+from holdfast_common.protocol.levels import SESSION_COUNTED_ONCE_LEVEL
 from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.protocol.session_notes import NOTES_MAX
 from holdfast_router.operations.local_transport import Leaders
@@ -77,7 +77,7 @@ class PoolGroups:
 
     def counts_once(self, position: int) -> bool:
         """Return whether a group is known to accept parts that do not count against the quota."""
-        return self.group(position).client.level >= DISTRIBUTED_LEVEL
+        return self.group(position).client.level >= SESSION_COUNTED_ONCE_LEVEL
 
     def name(self, position: int) -> str:
         """Name a group in an error message, by its number in the cluster."""

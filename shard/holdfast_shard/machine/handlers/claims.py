@@ -16,7 +16,7 @@ from holdfast_common.protocol.frames import (
     Options,
     Status,
 )
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import SLOT_MOVES_LEVEL
 from holdfast_common.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast_common.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 from holdfast_shard.machine.table import work
@@ -61,11 +61,11 @@ class Claims:
         """Acquire one of the names in ``options.cursor`` (one per line) or, if it is empty, a name offered under
         ``prefix``. ``flags`` is 0, ``SDK_HELD``, ``FOLLOWS_SLOT_TABLE`` or ``FOLLOWS_SLOT_TABLE_NOT_SDK_HELD``."""
         lock_table, tenant = self._lock_table, client.tenant
-        follows_table = flags >= FOLLOWS_SLOT_TABLE and lock_table.level >= HARDENED_LEVEL
+        follows_table = flags >= FOLLOWS_SLOT_TABLE and lock_table.level >= SLOT_MOVES_LEVEL
         sdk_held = flags > 0 and not (follows_table and flags == FOLLOWS_SLOT_TABLE_NOT_SDK_HELD)
         if follows_table:
             lock_table.moves.old_claimers.pop((tenant.number, client.number), None)
-        elif lock_table.level >= HARDENED_LEVEL:
+        elif lock_table.level >= SLOT_MOVES_LEVEL:
             lock_table.record_legacy_claimer(client, lock_table.caller)
         if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
@@ -115,7 +115,7 @@ class Claims:
     def _owns_slots(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
         """Return whether this group owns the slots of a claim's names or, without names, that of the prefix's tag."""
         owned = self._lock_table.owned_slots
-        if not slots and self._lock_table.level >= HARDENED_LEVEL and tag_of(prefix) != prefix:
+        if not slots and self._lock_table.level >= SLOT_MOVES_LEVEL and tag_of(prefix) != prefix:
             return owned[slot_of(tenant.number, prefix)] != 0
         return all(owned[slot] for slot in slots)
 

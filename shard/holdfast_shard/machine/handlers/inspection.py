@@ -30,7 +30,7 @@ from holdfast_common.protocol.frames import (
     TicketRow,
     WaiterView,
 )
-from holdfast_common.protocol.levels import HARDENED_LEVEL, REVOKING_LEVEL
+from holdfast_common.protocol.levels import ACKNOWLEDGED_LOSSES_LEVEL, FORGOTTEN_LOSSES_LEVEL, SEALED_SESSIONS_LEVEL
 from holdfast_common.protocol.limits import (
     CONTENDED_SHOWN_MAX,
     CONTENTION_MS,
@@ -135,7 +135,7 @@ class Inspection:
                 session = self._lock_table.session(tenant, options.session)
                 if session is not None and session.deadline <= self._lock_table.clock:
                     session = None
-                if token == PART_VIEW_FLAG and self._lock_table.level >= HARDENED_LEVEL:
+                if token == PART_VIEW_FLAG and self._lock_table.level >= SEALED_SESSIONS_LEVEL:
                     return _with_cost(_read_session_part(session, budget), rows_before, budget)
                 is_brief = token == WITHOUT_ROWS
                 held = (
@@ -364,7 +364,7 @@ class Inspection:
         lost = [
             (name, token, reason)
             for since, name, token, reason in (lease.lost_holds if isinstance(lease, Session) else ())
-            if self._lock_table.level >= REVOKING_LEVEL or since >= clock - ENDED_REASON_MS
+            if self._lock_table.level >= ACKNOWLEDGED_LOSSES_LEVEL or since >= clock - ENDED_REASON_MS
         ]
         waiting = [waiter.seq for waiter in lease.waiters()[:HOLDS_PAGE_MAX]]
         budget.rows_left -= lease.size() + len(lost)
@@ -373,7 +373,7 @@ class Inspection:
         view = _lease_summary(lease)
         view.held, view.waiting, view.lost = held, waiting, lost
         view.ended = view.ended or end_reason
-        if isinstance(lease, Session) and self._lock_table.level >= HARDENED_LEVEL:
+        if isinstance(lease, Session) and self._lock_table.level >= FORGOTTEN_LOSSES_LEVEL:
             view.forgotten = lease.last_pruned_change
         return view
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol._recipes import RunOutcome
 from holdfast_common.protocol.frames import Status
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
+from holdfast_common.protocol.levels import JOB_RUNS_LEVEL
 from holdfast_common.protocol.limits import MARK_TTL_MS_MAX
 from holdfast_shard.machine.records import Job
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -36,7 +36,7 @@ class JobRuns:
         """
         lock_table = self._lock_table
         # A run with retries starts with a mark of 0, which is usually too low.
-        if lock_table.level < DISTRIBUTED_LEVEL or not (status == Status.OK or (status == Status.BUSY and not value)):
+        if lock_table.level < JOB_RUNS_LEVEL or not (status == Status.OK or (status == Status.BUSY and not value)):
             return
         lock = lock_table.find(tenant, slot, name)
         mark = None if lock is None else lock.job_mark
@@ -68,7 +68,7 @@ class JobRuns:
     def note_success(self, hold: Hold, ttl: int) -> None:
         """End a run whose FINISH has recorded its window."""
         mark = hold.lock.job_mark
-        if mark is not None and self._lock_table.level >= DISTRIBUTED_LEVEL:
+        if mark is not None and self._lock_table.level >= JOB_RUNS_LEVEL:
             # end_run ignores a hold that is not the job's run, and this run may have started without a MARK.
             self._lock_table.set_job(mark, replace(self._job_of(mark, ttl), token=hold.token))
             self._lock_table.end_run(hold, int(RunOutcome.SUCCEEDED))

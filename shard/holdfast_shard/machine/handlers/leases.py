@@ -14,11 +14,12 @@ from holdfast_common.protocol.frames import (
     Status,
 )
 from holdfast_common.protocol.levels import (
-    DELEGATING_LEVEL,
-    DISTRIBUTED_LEVEL,
-    HARDENED_LEVEL,
-    REPORTING_LEVEL,
-    REVOKING_LEVEL,
+    ACKNOWLEDGED_LOSSES_LEVEL,
+    LOSS_REPORTS_LEVEL,
+    PROCESS_INFO_LEVEL,
+    RENEWERS_LEVEL,
+    SEALED_SESSIONS_LEVEL,
+    SESSION_COUNTED_ONCE_LEVEL,
 )
 from holdfast_common.protocol.limits import (
     INCARNATION_BYTES,
@@ -94,13 +95,13 @@ class Leases:
             return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
         if tenant.number in lock_table.paused:
             return refused_for_memory(tenant, RESOURCE_SESSIONS)
-        is_counted = uncounted_max <= 0 or lock_table.level < DISTRIBUTED_LEVEL
+        is_counted = uncounted_max <= 0 or lock_table.level < SESSION_COUNTED_ONCE_LEVEL
         if is_counted and tenant.sessions >= tenant.sessions_max:
             return self._refuse_session(tenant)
         if not is_counted and self._uncounted_parts(tenant) >= uncounted_max:
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)  # A larger share would not help.
         process = ""
-        if lock_table.level >= HARDENED_LEVEL:
+        if lock_table.level >= PROCESS_INFO_LEVEL:
             process = client.process or lock_table.caller.partition(PROCESS_SEPARATOR)[2]
         lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process, is_counted)
         return ok(valid_ms=ttl)
@@ -152,7 +153,7 @@ class Leases:
         If the part has notes, the detail of the response is [whether any part is excused, the highest noted group].
         """
         part = self._lock_table.session(client.tenant, options.session)
-        if part is None or self._lock_table.level < HARDENED_LEVEL or (answer[0] != OK and answer[0] != CHANGED):
+        if part is None or self._lock_table.level < SEALED_SESSIONS_LEVEL or (answer[0] != OK and answer[0] != CHANGED):
             return answer
         if not part.notes and not options.metadata:
             return answer
@@ -198,7 +199,7 @@ class Leases:
                 self._lock_table.before_lease_change(lease)
                 item.renewer = None
         self._lock_table.extend(lease, ttl)
-        if isinstance(lease, Session) and self._lock_table.level >= REVOKING_LEVEL:
+        if isinstance(lease, Session) and self._lock_table.level >= ACKNOWLEDGED_LOSSES_LEVEL:
             self._lock_table.acknowledge_losses(lease, known_change)
         valid_ms = lease.deadline - self._lock_table.clock
         return ok(valid_ms=valid_ms) if known_change == lease.change_number else changed(valid_ms=valid_ms)
@@ -241,7 +242,7 @@ class Leases:
             return lease_ended(client, 0, None)
         if options.now:
             lock_table.end_lease(session, Reason.SESSION_ENDED, options.reason)
-            if options.mode == ENDED_BY_OWNER and lock_table.level >= REPORTING_LEVEL and not session.revoke_reason:
+            if options.mode == ENDED_BY_OWNER and lock_table.level >= LOSS_REPORTS_LEVEL and not session.revoke_reason:
                 session.end_reason = int(Reason.RELEASED)
         elif not session.revoke_reason:
             lock_table.revoke_session(session, Reason.SESSION_ENDED, options.reason)
@@ -282,7 +283,7 @@ class Leases:
             return invalid("a session holds it: keep the session alive instead")
         if hold.revocation is not None:
             return being_revoked(hold.revocation, lock_table.clock)
-        if lock_table.level >= DELEGATING_LEVEL:
+        if lock_table.level >= RENEWERS_LEVEL:
             lock_table.before_lock_change(lock)
             lock_table.note_renewer(hold, client)
         lock_table.extend(lease, ttl)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol import limits
 from holdfast_common.protocol.frames import DECODE_ERRORS, Status, encode
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
+from holdfast_common.protocol.levels import JOB_RUNS_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
@@ -385,11 +385,11 @@ class Moves:
             )
         elif isinstance(row, MovedKey):
             self._keys.import_key(tenant, row)
-        elif row.kind != LAPSED or lock_table.level >= DISTRIBUTED_LEVEL:
+        elif row.kind != LAPSED or lock_table.level >= JOB_RUNS_LEVEL:
             lock = lock_table.ensure_lock(tenant, row.slot, row.name)
             mark = Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms)
             # During an upgrade, the source may have reached level 6 first.
-            if isinstance(row, MovedJob) and lock_table.level >= DISTRIBUTED_LEVEL:
+            if isinstance(row, MovedJob) and lock_table.level >= JOB_RUNS_LEVEL:
                 mark.job = row.job
             lock_table.add_mark(mark)
             tenant.rows_processed += 1

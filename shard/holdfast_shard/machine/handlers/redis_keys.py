@@ -10,7 +10,7 @@ from typing import Final
 
 from holdfast_common.protocol.batches import seen_ttl_ms_of
 from holdfast_common.protocol.frames import Options, Reason, Status
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, REPORTING_LEVEL
+from holdfast_common.protocol.levels import LARGE_SORTED_SETS_LEVEL, RELATIVE_KEY_TTL_LEVEL, STOLEN_KEYS_LEVEL
 from holdfast_common.protocol.limits import (
     KEY_TTL_MS_MAX,
     KEY_VALUE_SHOWN_MAX,
@@ -145,7 +145,7 @@ class RedisKeys:
         return DONE
 
     def _size_error(self, options: Options, tenant: Tenant) -> Answer | None:
-        if options.mode != _SORTED_SET or self._lock_table.level < DISTRIBUTED_LEVEL:
+        if options.mode != _SORTED_SET or self._lock_table.level < LARGE_SORTED_SETS_LEVEL:
             return length_error(options, tenant)
         size = len(options.metadata)
         if size > SORTED_SET_BYTES_MAX:
@@ -173,7 +173,7 @@ class RedisKeys:
         """
         if not ttl:
             return key.lease.deadline
-        if not seen_ttl or ttl == FOREVER or self._lock_table.level < DISTRIBUTED_LEVEL:
+        if not seen_ttl or ttl == FOREVER or self._lock_table.level < RELATIVE_KEY_TTL_LEVEL:
             return self._deadline(ttl)
         return self._deadline(min(max(self._remaining_ms(key.lease.deadline) + ttl - seen_ttl, 1), ttl))
 
@@ -182,7 +182,7 @@ class RedisKeys:
         lock_table, lock, new_type = self._lock_table, key.lock, options.mode
         if new_type and (new_type != key.key_type or (new_type == _STRING and options.metadata != key.metadata)):
             # A string's value identifies its holder, so another value is another grant.
-            if options.steal and key.key_type == _STRING and lock_table.level >= REPORTING_LEVEL:
+            if options.steal and key.key_type == _STRING and lock_table.level >= STOLEN_KEYS_LEVEL:
                 lock_table.free(key, Reason.STOLEN, "a Redis client overwrote the key")
             else:
                 lock_table.free(key, RELEASED)

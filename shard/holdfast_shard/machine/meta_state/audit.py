@@ -11,7 +11,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from holdfast_common.protocol.changes import AuditFilter, AuditPage, AuditRecord
-from holdfast_common.protocol.levels import REVOKING_LEVEL
+from holdfast_common.protocol.levels import SEPARATE_TENANTS_LEVEL
 from holdfast_common.protocol.limits import AUDIT_ALL_MAX, AUDIT_PAGE_MAX, AUDIT_SCANNED_MAX, AUDIT_TAIL_MAX
 from holdfast_common.protocol.tenants import OPERATOR, ApiKey, Tenant
 
@@ -110,7 +110,7 @@ class Audit:
         """Append a record and assign it the next sequence number."""
         tenant_seq = self.seq = self.seq + 1
         tenant = record.tenant
-        if self._level >= REVOKING_LEVEL:
+        if self._level >= SEPARATE_TENANTS_LEVEL:
             tenant_seq = self.tenant_seqs.get(tenant, 0) + 1
             if tenant in self.tenant_seqs:
                 self.tenant_seqs[tenant] = tenant_seq
@@ -133,7 +133,7 @@ class Audit:
 
         This is the actor's tenant or, if the actor's key no longer exists, the tenant that the record is about.
         """
-        if self._level < REVOKING_LEVEL:
+        if self._level < SEPARATE_TENANTS_LEVEL:
             return 0
         return record.actor_tenant if record.actor_tenant >= 0 else record.tenant
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.levels import LOWERED_SHARE_HANDOVERS_LEVEL, SHARE_FLOORS_LEVEL, SHARE_SPREADING_LEVEL
 
 GENESIS_VERSION = 1
 HELD, SESSIONS = 0, 2
@@ -219,9 +219,9 @@ def after_report(
     if not (renew_all or (confirms and (is_drained or empty.awaiting))) and _is_balanced(shares, totals):
         return Outcome(shares, ())
     resources = _resources(shares, totals, empty)
-    use_floors = level >= HARDENED_LEVEL
-    is_usage_unchanged = level >= HARDENED_LEVEL and (before.used, before.unmet_demand) == (used, wanted)
-    may_spread = confirms and level >= DISTRIBUTED_LEVEL
+    use_floors = level >= SHARE_FLOORS_LEVEL
+    is_usage_unchanged = level >= SHARE_FLOORS_LEVEL and (before.used, before.unmet_demand) == (used, wanted)
+    may_spread = confirms and level >= SHARE_SPREADING_LEVEL
     starts_over = confirms and not may_spread and (is_drained or _is_below_ideal(shares, totals, empty))
     for index, resource in enumerate(resources):
         has_returned_quota = is_drained and index != SESSIONS and after.reserved[index] < before.reserved[index]
@@ -234,7 +234,7 @@ def after_report(
 
 def _changes_handovers(was_over_total: bool, shares: Shares, totals: Amounts, level: int) -> bool:
     """Return whether hand-overs stop or resume. Groups learn of that only from a new version of their shares."""
-    return level >= DISTRIBUTED_LEVEL and was_over_total != exceeds_held_total(shares, totals)
+    return level >= LOWERED_SHARE_HANDOVERS_LEVEL and was_over_total != exceeds_held_total(shares, totals)
 
 
 def exceeds_held_total(shares: Shares, totals: Amounts) -> bool:

@@ -44,7 +44,7 @@ from holdfast_common.protocol.changes import (
 )
 from holdfast_common.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast_common.protocol.frames import decoder
-from holdfast_common.protocol.levels import HARDENED_LEVEL, REVOKING_LEVEL
+from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL, SEPARATE_TENANTS_LEVEL
 from holdfast_common.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
     CHANGES_REMEMBERED_MAX,
@@ -72,7 +72,7 @@ _NEWEST_RULES: Final = TextRules()
 def check_text(
     label: str, text: str, bytes_max: int, rules: TextRules = _NEWEST_RULES, *, stored: bool = False
 ) -> None:
-    if rules.level >= HARDENED_LEVEL:
+    if rules.level >= PORTABLE_TEXT_LEVEL:
         check_label(label, text, bytes_max)
     elif len(text.encode()) > bytes_max or not rules.is_label(text, stored=stored):
         raise InvalidArgument(f"{label} is printable text of at most {bytes_max} bytes")
@@ -191,8 +191,10 @@ class Tenancy:
     def upgrade_level(self) -> None:
         """Upgrade the state to level 2. Each tenant's audit records are numbered on from the numbers that the tenant
         has already seen."""
-        self._level = REVOKING_LEVEL
-        self.audit = Audit(REVOKING_LEVEL, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
+        self._level = SEPARATE_TENANTS_LEVEL
+        self.audit = Audit(
+            SEPARATE_TENANTS_LEVEL, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq)
+        )
         responses, self._answers = self._answers, {}
         self._retention = _new_response_retention()
         for change_id, (_, response) in responses.items():
@@ -234,7 +236,7 @@ class Tenancy:
 
     def _required_version(self, tenant_number: int, version: int) -> int:
         """Return the version of the cluster record that a router needs in order to show the result of the change."""
-        if self._level >= REVOKING_LEVEL:
+        if self._level >= SEPARATE_TENANTS_LEVEL:
             return version if self._has_changed else version - 1
         tenant = self.tenants.get(tenant_number)
         version_if_deleted = version if self._has_changed else 0
@@ -243,7 +245,7 @@ class Tenancy:
     def _charged_tenant(self, change: Change) -> int:
         """Return the tenant whose retention limit the response counts against. At level 1 all tenants share one
         limit."""
-        if self._level < REVOKING_LEVEL:
+        if self._level < SEPARATE_TENANTS_LEVEL:
             return 0
         actor_tenant = self._tenant_by_key.get(change.key)
         if actor_tenant is None and isinstance(change.action, Note):
@@ -354,7 +356,7 @@ class Tenancy:
             keys=keys,
             created_ms=now,
             changed_ms=now,
-            version=context.version if self._level < REVOKING_LEVEL else 1,
+            version=context.version if self._level < SEPARATE_TENANTS_LEVEL else 1,
             pool=pool.number,
         )
         self.next_number += 1
@@ -539,7 +541,7 @@ class Tenancy:
         )
 
     def _with_new_version(self, tenant: Tenant, context: _Context) -> Tenant:
-        version = context.version if self._level < REVOKING_LEVEL else tenant.version + 1
+        version = context.version if self._level < SEPARATE_TENANTS_LEVEL else tenant.version + 1
         return replace(tenant, version=version, changed_ms=context.change.when_ms)
 
     def _put(self, tenant: Tenant) -> None:
@@ -592,7 +594,7 @@ class Tenancy:
         """Return the current state as lazily built snapshot rows. Each row is a tag followed by its fields."""
         head = (0, self.next_number, self.audit.seq)
         tenants, tail, responses = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
-        if self._level < REVOKING_LEVEL:
+        if self._level < SEPARATE_TENANTS_LEVEL:
             return chain(
                 [head],
                 ((1, stored_tenant(tenant)) for tenant in tenants),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast_common.protocol.levels import HARDENED_LEVEL, NEWEST
+from holdfast_common.protocol.levels import NEWEST, PORTABLE_TEXT_LEVEL
 from holdfast_common.protocol.text.characters import (
     is_version_dependent,
     pythons_where_decimal,
@@ -43,7 +43,7 @@ class TextRules:
 
     def is_port(self, text: str) -> bool:
         """Return whether ``text`` consists of digits. May raise :class:`PythonUnknown`."""
-        if self.level >= HARDENED_LEVEL:
+        if self.level >= PORTABLE_TEXT_LEVEL:
             return bool(text) and all("0" <= character <= "9" for character in text)
         return self._is_accepted(text, pythons_where_decimal(text))
 

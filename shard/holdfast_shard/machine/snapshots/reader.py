@@ -13,9 +13,9 @@ import msgspec
 from holdfast_common.protocol.frames import DECODE_ERRORS, DELETED_VERSION, decoder
 from holdfast_common.protocol.levels import (
     CLIENTS_PER_SECOND_BITS,
-    COORDINATING_LEVEL,
-    DISTRIBUTED_LEVEL,
     TOKENS_PER_SECOND_BITS,
+    UNUSED_TENANTS_LEVEL,
+    USAGE_LEVEL,
 )
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.table.account import Account, EndedHold
@@ -209,7 +209,7 @@ class _SnapshotReader:
         lock_table.last_freed_tenant, lock_table.stamped_at = row.head.served, row.head.lifted_ms
         lock_table.restore_guards = row.head.restored
         token_floor, client_floor = row.head.stamp << TOKENS_PER_SECOND_BITS, row.head.stamp << CLIENTS_PER_SECOND_BITS
-        totals = Account().totals(0) if COORDINATING_LEVEL <= row.head.level < DISTRIBUTED_LEVEL else None
+        totals = Account().totals(0) if USAGE_LEVEL <= row.head.level < UNUSED_TENANTS_LEVEL else None
         for saved in row.tenants:
             share = saved.quota_share
             is_unused = saved == TenantRow(share, token_floor, client_floor, 0, totals=totals)

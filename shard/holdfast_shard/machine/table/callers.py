@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast_common.protocol.frames import PROCESS_SEPARATOR, Options
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import PROCESS_INFO_LEVEL
 from holdfast_common.protocol.limits import CALLER_CHARS_MAX, PROCESSES_PER_CLIENT_MAX
 from holdfast_common.protocol.process_info import PACKED_BYTES_MAX
 
@@ -39,7 +39,7 @@ def relayed_caller(lock_table: LockTable, client: Client, options: Options) -> s
 
     An acquire for a session that describes no process gets the session's.
     """
-    if lock_table.level < HARDENED_LEVEL:
+    if lock_table.level < PROCESS_INFO_LEVEL:
         return options.change[:CALLER_CHARS_MAX].decode("utf-8", "replace")
     sender, _, packed = options.change.partition(_PROCESS_SEPARATOR)
     process = _decode_process(packed) if packed else ""

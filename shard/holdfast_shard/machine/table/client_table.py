@@ -7,8 +7,8 @@ from typing import Any, Final, Protocol
 from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, decoder, encode
 from holdfast_common.protocol.levels import (
     CLIENTS_PER_SECOND_BITS,
-    DELEGATING_LEVEL,
-    DISTRIBUTED_LEVEL,
+    FOREIGN_TENANTS_LEVEL,
+    STAMP_CLOCK_LEVEL,
     TOKENS_PER_SECOND_BITS,
 )
 from holdfast_common.protocol.limits import SESSION_ID_BYTES
@@ -105,13 +105,13 @@ class ClientTable:
         """
         tenant = self.tenants.get(number)
         has_share = number in self.unused_tenants if tenant is None else tenant.version != 0
-        return has_share or self.level < DISTRIBUTED_LEVEL
+        return has_share or self.level < FOREIGN_TENANTS_LEVEL
 
     def raise_counters(self, stamp: int) -> None:
         """Raise the token and client counters of all current and future tenants to the minimum values derived from the
         timestamp ``stamp``."""
         self.stamp = stamp
-        if self.level >= DELEGATING_LEVEL:
+        if self.level >= STAMP_CLOCK_LEVEL:
             self.stamped_at = self.clock
         for tenant in self.tenants.values():
             tenant.raise_counters(stamp)

@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from typing import Any, Final, Protocol
 
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.levels import JOB_RUNS_LEVEL, WORK_BUDGET_LEVEL
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_shard.machine.records import LAPSED, Job
 
@@ -123,7 +123,7 @@ class RowTable(ClientTable):
             return
         if lock.slot == CLAIM_POOL_SLOT:
             lock.tenant.remove_pool(lock)
-            if self.level >= HARDENED_LEVEL:
+            if self.level >= WORK_BUDGET_LEVEL:
                 self.frees_left -= lock.name.count("\n") // NAMES_PER_STEP
         if lock.marks is not None:
             return
@@ -166,7 +166,7 @@ class RowTable(ClientTable):
         lock, tenant = mark.lock, mark.lock.tenant
         if lock.mark(mark.kind) is not mark:
             return  # A newer lapsed mark has displaced it.
-        if mark.kind != WINDOW or self.level < DISTRIBUTED_LEVEL or tenant.is_deleted:
+        if mark.kind != WINDOW or self.level < JOB_RUNS_LEVEL or tenant.is_deleted:
             self.remove_mark(mark)
             return
         self._detach_mark(mark)

@@ -12,14 +12,14 @@ from holdfast_common.protocol.batches import command_of
 from holdfast_common.protocol.changes import decode_change
 from holdfast_common.protocol.errors import Code, InvalidArgument
 from holdfast_common.protocol.frames import DECODE_ERRORS, decode_stamped_with_caller
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL
 from holdfast_common.protocol.messages import Refusal
 from holdfast_common.protocol.text.labels import check_portable_labels
 
 
 def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
     """Return the rejection for a request to the meta group, or None if the leader may propose the request."""
-    if level >= HARDENED_LEVEL:
+    if level >= PORTABLE_TEXT_LEVEL:
         return None
     try:
         batches = decode_stamped_with_caller(group_request)
