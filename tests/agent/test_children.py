@@ -10,6 +10,8 @@ import pytest
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PRELUDE = """
 import asyncio, ctypes, gc, os, sys, threading, time, traceback, uuid, warnings
 from concurrent.futures import ThreadPoolExecutor

@@ -18,6 +18,8 @@ from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PATIENCE_MS = 25_000
 HOLDER = """
 import ctypes, os, sys, time, holdfast.sync

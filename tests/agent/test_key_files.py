@@ -19,6 +19,8 @@ from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 TTL_S = 10
 PATIENCE_S = 40
 """The limit for anything that must happen. The clients' timeout is longer, so it cannot be the cause."""

@@ -20,6 +20,8 @@ from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 def administer(service, call):
     async def run():

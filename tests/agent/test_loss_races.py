@@ -11,6 +11,8 @@ from holdfast import LockLost, Reason
 from tests.sdk.ownership.callers import Interleaving, in_thread
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 MODULES = ("holdfast.core.agent.hold", "holdfast._client.grant", "holdfast._sync.holder")
 
 

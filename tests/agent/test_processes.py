@@ -35,6 +35,8 @@ from tests.system.integration.running import holdfast as command
 from .client import AgentClient
 from .conftest import RunningAgent, answers
 
+pytestmark = pytest.mark.suite("test-integration")
+
 LONG_MS = 60_000
 SOON_S = 10.0
 """A time limit that is much shorter than the leases in these tests."""

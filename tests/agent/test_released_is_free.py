@@ -13,6 +13,8 @@ import holdfast.sync
 from holdfast_common.protocol.agent import Acquire, AgentMsg, Listen, Release, decode_granted
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 TIMEOUT_S = 30
 
 

@@ -27,6 +27,8 @@ from tests.system.released.checkout import check_out, environment_of
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 LONG_S = 60
 SOON_S = 10
 """A time limit that is much shorter than a long lease."""

@@ -35,6 +35,8 @@ from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PARENT = format_traceparent(7, 8)
 
 

@@ -40,6 +40,8 @@ from tests.system.integration.running import holdfast as command
 
 from .conftest import HOLDFAST, RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 LONG_S = 30.0
 """A time limit that is longer than any operation in these tests."""
 LOST_S = 5.0
@@ -69,6 +71,7 @@ def operator(service: LocalCluster) -> Iterator[holdfast.sync.Client]:
         yield client
 
 
+@pytest.mark.suite("test")
 def test_lock_behaves_the_same_through_agent(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     with client.lock("jobs/1", metadata="me") as lock:
         assert lock.held
@@ -94,6 +97,7 @@ def test_unsupported_requests_go_to_router(client: holdfast.sync.Client, operato
     assert client.status()
 
 
+@pytest.mark.suite("test")
 def test_cached_get_is_served_by_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         assert client.get("cached/1", cache=True) == operator.get("cached/1")
@@ -545,6 +549,7 @@ def test_closing_client_ends_waits_in_other_threads(shared: RunningAgent, operat
         wait_until(lambda: not operator.get("jobs/17").waiters, "the service to hear of it", LOST_S)
 
 
+@pytest.mark.suite("test")
 def test_reused_lock_is_granted_by_agent(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         tokens = []

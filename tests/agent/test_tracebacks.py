@@ -21,6 +21,8 @@ from holdfast.errors import InvalidArgument, Unauthenticated, Unavailable
 
 from .conftest import RunningAgent
 
+pytestmark = pytest.mark.suite("test-integration")
+
 KINDS = ("asyncio", "lazy-asyncio", "threads", "lazy-threads", "admin")
 SECRET = "S3cret" * 7 + "x"
 KEY = f"hf_abcdefghijkl_{SECRET}"

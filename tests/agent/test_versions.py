@@ -6,11 +6,15 @@ import json
 import os
 import shlex
 
+import pytest
+
 import holdfast.sync
 from holdfast._transport.agent import factory
 from tests.cli.terminal import Terminal
 from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
+
+pytestmark = pytest.mark.suite("test-integration")
 
 
 def test_status_shows_versions_after_a_reload_and_keeps_piped_columns(agent_that_reloads, monkeypatch):

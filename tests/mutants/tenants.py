@@ -13,7 +13,7 @@ from holdfast_shard.machine.table.rows import Hold, Lease, Waiter
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _SHARES = Selection(("tests/shard/machine/meta_state/test_quota_shares.py",))
-_PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True)
+_PROCESSES = Selection(("tests/system/integration/tenants/test_quotas.py",), children=True)
 _QUOTAS = Selection(("tests/simulation/test_quotas.py",))
 
 _RESOURCE = share_rules._Resource.__init__

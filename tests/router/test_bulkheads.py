@@ -25,7 +25,7 @@ from tests.router.service import Sdk
 from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.suite("test-integration")]
 
 HEALTHY, DOWN = 1, 2
 BURST, IN_FLIGHT = 20, 8

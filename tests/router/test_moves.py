@@ -18,6 +18,8 @@ from tests.router.resp.raw_client import listening
 from tests.router.routers import Node
 from tests.support.polling import until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 @pytest.fixture
 def sent(router, monkeypatch):

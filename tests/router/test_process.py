@@ -33,6 +33,8 @@ from tests.router.service import OTHER_KEY, Sdk, SentAway, Service
 from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller, NodeProcess
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:

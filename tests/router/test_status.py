@@ -11,6 +11,8 @@ from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.status import STATUS_INTERVAL_S, ClusterStatus
 from tests.support.polling import until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 class OneNode:
     """The connection to a node that numbers the queries, and responds only while ``responds`` is set."""

@@ -35,6 +35,8 @@ from holdfast_router.turns import Lane, loop_turns
 from tests.router.routers import LOCKER, Node
 from tests.support.polling import until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 SAMPLED = format_traceparent(7, 9)
 BATCH = encode(OperationBatch(1, 1, bytes([Kind.ACQUIRE]), [1], ["a"], [0], [0], [1000], [0], {}))
 

@@ -11,6 +11,8 @@ import holdfast
 from tests.sdk.programs import UNTIL, output_at
 from tests.sdk.service import Service
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PROLOGUE = f"""{UNTIL}
 import contextlib, gc, os, sys, threading
 from concurrent.futures import ThreadPoolExecutor

@@ -33,6 +33,8 @@ from holdfast_common.protocol.errors import Code, error_from_code
 from holdfast_common.protocol.frames import Reason, Status
 from tests.system.released.checkout import RELEASE_0_6, check_out, environment_of
 
+pytestmark = pytest.mark.suite("test-integration")
+
 BETWEEN_SERVERS = {Moved, NoSuchGroup, NotLeader, WrongCluster}
 OF_AGENTS = {ConnectionLost, NotHeard}
 """Errors that callers only see as ``OutcomeUnknown``."""

@@ -7,6 +7,8 @@ import pytest
 
 from tests.sdk.service import KEY
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PROGRAM = """
 import _thread, atexit, sys, threading, time
 

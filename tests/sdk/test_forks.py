@@ -9,6 +9,8 @@ import pytest
 from holdfast.cluster.certificates import make_certificates
 from tests.sdk.service import KEY, Service
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PRELUDE = """
 import asyncio, os, socket, ssl, sys, threading, time
 import holdfast, holdfast.sync

@@ -11,6 +11,8 @@ from holdfast.cluster.certificates import make_certificates
 from tests.sdk.programs import GEVENT, output_at
 from tests.sdk.service import Service
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PATCH = "from gevent import monkey; monkey.patch_all()"
 CREATE = 'client = holdfast.sync.connect(lazy=True, timeout=20); lock = client.lock("a", wait=30)'
 STARTS = {

@@ -12,6 +12,8 @@ from holdfast_common.protocol.security.tls import TlsFiles, listening_context
 from tests.sdk.programs import GEVENT, UNTIL, output_at
 from tests.sdk.service import Service
 
+pytestmark = pytest.mark.suite("test-integration")
+
 needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="the keeper needs epoll to stand by")
 
 SYSTEMS = [

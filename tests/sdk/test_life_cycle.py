@@ -14,6 +14,8 @@ from tests.sdk.programs import UNTIL, output_at
 from tests.sdk.service import KEY, Service
 from tests.support.polling import until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PATIENCE_S = 30
 
 

@@ -29,6 +29,8 @@ from tests.sdk.observed import Observed, Tracing
 from tests.sdk.service import KEY, name_in
 from tests.support.polling import until
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 @pytest.fixture
 async def service() -> AsyncIterator[Tracing]:

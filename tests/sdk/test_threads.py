@@ -15,6 +15,8 @@ from tests.sdk.programs import GEVENT, output_at
 from tests.sdk.service import KEY, Service
 from tests.support.sampling import mostly_long
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 async def test_closed_client_raises_client_closed_in_multithreaded_program(service: Service) -> None:
     program = """

@@ -7,6 +7,8 @@ import pytest
 from tests.sdk.programs import AS_ON_WINDOWS, UNTIL, output_at
 from tests.sdk.service import Service
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 async def test_public_modules_import_without_unix_features(service: Service) -> None:
     program = """

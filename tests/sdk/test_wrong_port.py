@@ -10,6 +10,8 @@ import holdfast.admin
 import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 @pytest.fixture(scope="module")
 def service():

@@ -54,15 +54,17 @@ SAVED = {
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
 
+FAST_KINDS = {"locks": pytest.mark.suite("test"), "recipes": []}
+
+
 @pytest.mark.timeout(600)  # A wide plan alone takes half a minute of CPU time.
-@pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=[] if kind in ("locks", "recipes") else pytest.mark.long) for kind in KINDS]
-)
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=FAST_KINDS.get(kind, pytest.mark.long)) for kind in KINDS])
 def test_simulated_run_violates_no_guarantee(kind: str) -> None:
     """``make sim`` runs many more seeds."""
     assert first_failure(range(1 if kind in SLOW_KINDS else 2), kind) is None
 
 
+@pytest.mark.suite("test-long")
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", SAVED)

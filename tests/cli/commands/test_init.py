@@ -1,4 +1,4 @@
-"""Tests the console address that ``holdfast init`` prints. ``tests/system/integration/test_init.py`` has the rest."""
+"""Tests the console address that ``holdfast init`` prints. ``tests/system/integration/cluster`` has the rest."""
 
 import pytest
 

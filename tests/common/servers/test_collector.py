@@ -10,6 +10,8 @@ import pytest
 
 from holdfast_common.servers.heap import HeapSize
 
+pytestmark = pytest.mark.suite("test-integration")
+
 PROGRAM = """
 import asyncio
 import gc

@@ -21,7 +21,10 @@ from holdfast_common.servers.processes.child import EXIT_REMOVED
 from holdfast_common.servers.settings import configure
 from tests.support.polling import wait_until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes needs Linux")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="processes needs Linux"),
+    pytest.mark.suite("test-integration"),
+]
 
 PARENT = """
 import asyncio, ctypes, sys

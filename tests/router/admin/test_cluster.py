@@ -23,6 +23,8 @@ from holdfast_router.meta import shape
 from holdfast_router.meta.directory import Directory
 from tests.support.tenants import meta_of
 
+pytestmark = pytest.mark.suite("test-integration")
+
 
 async def test_operator_sees_the_shape_and_a_tenant_does_not(node, router):
     shown = await router.operations.administer(node.caller(router, node.operator_key), SetCluster(1))

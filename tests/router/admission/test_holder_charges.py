@@ -29,6 +29,8 @@ from holdfast_router.dispatch.holder_rows import (
 )
 from tests.router.grpc.calling import Api
 
+pytestmark = pytest.mark.suite("test-integration")
+
 HOLDERS, METADATA = 100, "m" * 1000
 PRICE = 50
 """About the cost of ``HOLDERS`` holders with ``METADATA``."""

@@ -22,6 +22,8 @@ from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller
 from tests.support.redis_server import RedisServer, needs_redis
 
+pytestmark = pytest.mark.suite("test-integration")
+
 RATE, BURST = 50, 100
 SLOW_RATE = 1
 TENANT = 2
@@ -97,6 +99,7 @@ async def overdraw(sdk: Sdk) -> None:
         assert await sdk.reply(10_000 + request) == Code.BAD_MESSAGE
 
 
+@pytest.mark.suite("test")
 @pytest.mark.long
 async def test_throttled_request_reports_quota_limit_and_retry_after(service: Service) -> None:
     sdk, group, client = await opened(service)

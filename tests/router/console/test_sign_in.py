@@ -16,6 +16,7 @@ from holdfast_router.http.request import Request
 from .conftest import Served, Visitor
 
 
+@pytest.mark.suite("test")
 def test_sign_in_exchanges_api_key_for_cookie(served: Served, visitor: Visitor) -> None:
     assert visitor.get("/console/session").status_code == 401
     answer = visitor.sign_in(served.shop)

@@ -22,7 +22,7 @@ from tests.system.integration.running import HOLDFAST
 
 from .programs import python
 
-pytestmark = pytest.mark.usefixtures("holdfast_tenant")
+pytestmark = [pytest.mark.usefixtures("holdfast_tenant"), pytest.mark.suite("test-integration")]
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
 PROGRAMS = dict(re.findall(r"^## ([^\n]+).*?^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))

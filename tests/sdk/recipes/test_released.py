@@ -17,6 +17,8 @@ import holdfast.sync
 from tests.system.released.checkout import check_out, environment_of
 from tests.system.released.mixed_cluster import Release, Servers, earlier, servers
 
+pytestmark = pytest.mark.suite("test-integration")
+
 __all__ = ["earlier", "servers"]
 
 

@@ -24,7 +24,7 @@ from tests.support.sampling import mostly_long
 
 from .programs import python
 
-pytestmark = pytest.mark.usefixtures("holdfast_tenant")
+pytestmark = [pytest.mark.usefixtures("holdfast_tenant"), pytest.mark.suite("test-integration")]
 
 PRELUDE = """
 import asyncio, contextlib, gc, os, signal, sys, threading, time

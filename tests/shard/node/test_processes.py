@@ -41,6 +41,8 @@ from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
 from tests.support.ports import free_addresses
 
+pytestmark = pytest.mark.suite("test-integration")
+
 REGISTER = frame(1, section(0, 0, [Op(Kind.REGISTER)]))
 
 

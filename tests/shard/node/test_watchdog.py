@@ -16,7 +16,11 @@ from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="the tests need /proc")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(sys.platform != "linux", reason="the tests need /proc"),
+    pytest.mark.suite("test-integration"),
+]
 
 BEYOND_LIMIT_S = 5
 NODE = """

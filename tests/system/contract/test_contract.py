@@ -15,6 +15,8 @@ from .frame_front import Frames
 from .fronts import Failed, Front, Http, Sdk
 from .grpc_front import Grpc
 
+pytestmark = pytest.mark.suite("test")
+
 FRONTS = ("SDK", "frame stream", "gRPC", "HTTP, names in the path", "HTTP, names in the body")
 
 

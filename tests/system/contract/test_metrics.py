@@ -13,6 +13,8 @@ from tests.support.metrics_page import undocumented_metrics
 
 from .conftest import client_of
 
+pytestmark = pytest.mark.suite("test")
+
 
 async def metrics(cluster: LocalCluster) -> dict[tuple[str, frozenset[tuple[str, str]]], float]:
     async with client_of(cluster, cluster.operator_key) as operator:

@@ -33,10 +33,10 @@ SERVERS = (
     "tests/system/contract/test_metrics.py",
     "tests/router/admission/test_redis_buckets.py",
     *(
-        f"tests/system/integration/test_commands.py::test_{name}"
+        f"tests/system/integration/commands/test_commands.py::test_{name}"
         for name in ("token_increases_between_lock_commands", "get_list_and_check_report_lock_state")
     ),
-    "tests/system/integration/test_certificates.py::test_up_with_tls_needs_no_other_setup",
+    "tests/system/integration/tls/test_certificates.py::test_up_with_tls_needs_no_other_setup",
 )
 GRPC_SERVER = tuple(f"tests/router/grpc/test_{name}.py" for name in ("queue", "connections", "front"))
 """The tests of the gRPC server, which uses grpcio's private API."""
@@ -103,7 +103,7 @@ def add_and_use_servers(fresh: Fresh) -> None:
     fresh.test(*SERVERS, *GRPC_SERVER)
     install(fresh, "--upgrade", f"grpcio=={SUPPORTED_SERIES[-1]}.*", "protobuf<8")  # the limit of grpcio's packages
     fresh.in_cluster(fresh.bin / "python", "-W", "error", APPLICATION)
-    fresh.test(*GRPC_SERVER, "tests/system/integration/test_tls_fronts.py")
+    fresh.test(*GRPC_SERVER, "tests/system/integration/tls/test_tls_fronts.py")
 
 
 @pytest.mark.long

@@ -53,7 +53,7 @@ ALIKE = (
 method (those are compiled in)."""
 CONTRACTS = (
     *(f"tests/system/contract/test_{name}.py" for name in ("contract", "recipes", "administration", "http")),
-    "tests/system/integration/test_redis_page.py::test_library_and_sdk_exclude_each_other[redis-py]",
+    "tests/system/integration/manual/test_redis_page.py::test_library_and_sdk_exclude_each_other[redis-py]",
     *(f"tests/agent/test_{name}.py" for name in ("processes", "restart", "lasting_grants", "released_is_free")),
     "tests/system/holders/test_contract.py",
     "tests/system/integration/garbage",
@@ -88,6 +88,7 @@ def install_without_compiler(fresh: Fresh, package: Path, *others: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.suite("wheel")
 def test_compiled_wheel_needs_no_compiler_and_passes_same_tests_as_sources(dist: Path, fresh: Fresh) -> None:
     (wheel,) = dist.glob("*-cp3*.whl")
     install_without_compiler(fresh, wheel, *TESTING)
@@ -98,6 +99,12 @@ def test_compiled_wheel_needs_no_compiler_and_passes_same_tests_as_sources(dist:
 
     fresh.test("-k", "not mutant and not seeded", *ALIKE)
     fresh.test(*CONTRACTS)
+
+
+@pytest.mark.long
+def test_compiled_wheel_agrees_with_the_model_and_with_redis(dist: Path, fresh: Fresh) -> None:
+    (wheel,) = dist.glob("*-cp3*.whl")
+    install_without_compiler(fresh, wheel, *TESTING)
     fresh.test("tests/shard/machine/test_model.py", marks="not soak")
     fresh.test("tests/router/resp/test_lua.py", "tests/router/resp/test_replay.py", marks="long and not soak")
 

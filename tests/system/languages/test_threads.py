@@ -164,6 +164,7 @@ def test_go_client_keeps_its_guarantees_under_stress(stress, go):
     stress(go)
 
 
+@pytest.mark.suite("slow")
 @needs("go", "gcc")
 @pytest.mark.timeout(600)  # The first build compiles the standard library.
 def test_go_client_has_no_data_race_under_stress(stress, tmp_path):

@@ -1,4 +1,4 @@
-"""Validate the files in ``infra/`` with their own tools. ``tests/system/integration/test_infra.py`` runs the commands
+"""Validate the files in ``infra/`` with their own tools. ``tests/system/integration/deployment`` runs the commands
 in them."""
 
 from __future__ import annotations

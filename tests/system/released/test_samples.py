@@ -53,14 +53,16 @@ from .samples import (
 )
 
 VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
-since_0_6 = pytest.mark.parametrize("expected", VERSIONS[1:], indirect=True)
-since_0_7 = pytest.mark.parametrize("expected", VERSIONS[2:], indirect=True)
-since_0_8 = pytest.mark.parametrize("expected", VERSIONS[3:], indirect=True)
-since_0_9 = pytest.mark.parametrize("expected", VERSIONS[4:], indirect=True)
-since_0_10 = pytest.mark.parametrize("expected", VERSIONS[5:], indirect=True)
+PARAMETERS = (*VERSIONS[:-1], pytest.param(VERSIONS[-1], marks=pytest.mark.suite("test-long")))
+"""The versions as parameters. CI starts the clusters of the newest on each change."""
+since_0_6 = pytest.mark.parametrize("expected", PARAMETERS[1:], indirect=True)
+since_0_7 = pytest.mark.parametrize("expected", PARAMETERS[2:], indirect=True)
+since_0_8 = pytest.mark.parametrize("expected", PARAMETERS[3:], indirect=True)
+since_0_9 = pytest.mark.parametrize("expected", PARAMETERS[4:], indirect=True)
+since_0_10 = pytest.mark.parametrize("expected", PARAMETERS[5:], indirect=True)
 
 
-@pytest.fixture(params=VERSIONS)
+@pytest.fixture(params=PARAMETERS)
 def expected(request, tmp_path):
     """Unpack the samples of a release into ``tmp_path``, and return what that release has read from them."""
     unpack(SAMPLES / f"{request.param}.tar.xz", tmp_path)

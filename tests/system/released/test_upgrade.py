@@ -23,6 +23,7 @@ from .checkout import (
     RELEASE_0_7,
     RELEASE_0_8,
     RELEASE_0_9,
+    RELEASE_0_10,
     ROOT,
     check_out,
     environment_of,
@@ -39,6 +40,7 @@ LEVELS = {
     RELEASE_0_7: 7,
     RELEASE_0_8: 8,
     RELEASE_0_9: 9,
+    RELEASE_0_10: 9,
 }
 OLD_ROUTER_SAYS = {
     FIRST_RELEASE: "this router runs an older release",
@@ -65,6 +67,7 @@ def short_path():
     ("revision", "rolled_back"),
     [
         pytest.param(RELEASE_0_9, SERVERS[:1], id=f"{RELEASE_0_9}-one-node"),
+        pytest.param(RELEASE_0_10, SERVERS[:1], id=f"{RELEASE_0_10}-one-node", marks=pytest.mark.suite("test-long")),
         *(pytest.param(revision, SERVERS, id=f"{revision}-all", marks=pytest.mark.soak) for revision in LEVELS),
     ],
 )

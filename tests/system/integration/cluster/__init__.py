@@ -1,0 +1,1 @@
+"""Founding, changing, restarting and recovering a cluster."""

@@ -1,0 +1,1 @@
+"""Servers as they are deployed: units, containers, proxies, addresses and several processes."""

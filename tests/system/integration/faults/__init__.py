@@ -1,0 +1,1 @@
+"""Failed processes, networks and disks, and shortages of memory and files."""

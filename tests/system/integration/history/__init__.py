@@ -1,0 +1,1 @@
+"""The history, the traces and the other records of what has happened."""

@@ -1,0 +1,94 @@
+"""The examples in the README and the SDK's guide and reference run as written, against a local cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.optional import needs
+from tests.system.integration.examples import BIN, ROOT, blocks, outputs, run
+
+pytestmark = pytest.mark.suite("test")
+
+README = (ROOT / "README.md").read_text()
+SDK = (ROOT / "docs" / "guide" / "sdk.md").read_text() + (ROOT / "docs" / "reference" / "sdk.md").read_text()
+TESTING = "\n".join(
+    page.read_text() for page in (ROOT / "docs/internals/testing.md", *sorted(ROOT.glob("tests/*/README.md")))
+)
+
+
+COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines() if line.strip()]
+
+
+@pytest.mark.long
+@needs("make")
+@pytest.mark.parametrize("line", [line for block in blocks(TESTING, "") for line in block.splitlines()])
+def test_commands_on_testing_page_exist(line: str) -> None:
+    """Long-running commands are only run with ``make -n`` or ``--help``."""
+    command = line.partition("#")[0].replace(".venv/bin/", "").strip()
+    if command.startswith("make "):
+        command = command.replace("make ", "make -n ", 1)
+    elif "tests.simulation replay" not in command:
+        command += " --help"
+    done = subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def _typed(command: str) -> list[str]:
+    """Split a command into arguments, or wrap it in ``sh -c`` if it needs shell expansion."""
+    if command.startswith(".venv/bin/"):
+        return shlex.split(command.replace(".venv/bin", shlex.quote(str(BIN))), comments=True)
+    return ["sh", "-c", command]
+
+
+def test_readme_commands_succeed(settings: dict[str, str]) -> None:
+    assert len(COMMANDS) >= 4
+    said = "".join(run(_typed(command), settings) for command in COMMANDS if not command.startswith("curl "))
+    assert len(re.findall(r"^token \d+$", said, re.MULTILINE)) == 1
+
+
+@needs("curl")
+def test_readme_curl_examples_acquire_and_show_lock(settings: dict[str, str]) -> None:
+    asked = [command for command in COMMANDS if command.startswith("curl ")]
+    answers = [json.loads(run(["sh", "-c", command.replace("invoices/7", "curl")], settings)) for command in asked]
+    assert (answers[0]["name"], answers[1]["holders"][0]["token"]) == ("curl", answers[0]["token"])
+
+
+def test_readme_program_prints_token(settings: dict[str, str]) -> None:
+    (program,) = blocks(README, "python")
+    assert re.fullmatch(r"token \d+\nstill held: True\n", run([sys.executable, "-c", program], settings))
+
+
+SAID = [
+    r"token \d+ remaining 30\nheld True \S+\ntried True\n",
+    r"lost STOLEN maintenance\n",
+    r"token \d+\n",
+    r"renewed for (5\d|60) seconds\na released lock cannot be renewed\n",
+    r"\{'token': \d+\}\n",
+    r"\{'token': \d+\}\n",
+    r"shipping 7 with token \d+\n",
+    r"reindexing with token \d+\nediting with token \d+\n",
+    r"held 100\n",
+    r"holder b'ada'\ncheck True\nnames \['reports/1'\]\n",
+    r"paused False\n",
+    r"held True 0\n",
+    r"holdfast acquire\nholdfast release\ncheckout\n",
+]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("number", "said"), list(enumerate(SAID)))
+def test_sdk_guide_programs_print_expected_output(settings: dict[str, str], number: int, said: str) -> None:
+    programs = blocks(SDK, "python")
+    assert len(programs) == len(SAID)
+    assert re.fullmatch(said, run([sys.executable, "-c", programs[number]], settings))
+
+
+def test_sdk_guide_shows_expected_output_of_lock_id_example() -> None:
+    (shown,) = outputs("docs/guide/sdk.md", "Renew and release by LockID")
+    assert any(re.fullmatch(said, shown) for said in SAID)

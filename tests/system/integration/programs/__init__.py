@@ -1,0 +1,1 @@
+"""Programs that use the SDK with threads, forks, signals and web servers."""

@@ -1,0 +1,1 @@
+"""Tenants with their keys, quotas and usage."""

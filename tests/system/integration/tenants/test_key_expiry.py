@@ -1,0 +1,142 @@
+"""API keys that expire, through real processes and every interface."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterator
+
+import grpc
+import httpx
+import pytest
+
+import holdfast
+import holdfast.admin
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.errors import Unauthenticated
+from holdfast.v1 import locks_pb2
+from holdfast_cli.program import run_program
+from tests.router.grpc.calling import Api
+
+pytestmark = [pytest.mark.long, pytest.mark.guarantee]
+SHAPE = Shape(nodes=1, groups=1, replicas=1)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(shape=SHAPE) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def admin(cluster: LocalCluster) -> AsyncIterator[holdfast.admin.Admin]:
+    async with holdfast.admin.connect(cluster.url, cluster.api_key) as admin:
+        yield admin
+
+
+def http_client(cluster: LocalCluster, key: str) -> httpx.AsyncClient:
+    headers = {"authorization": f"Bearer {key}", "origin": cluster.http_url}
+    return httpx.AsyncClient(base_url=cluster.http_url, headers=headers, timeout=30)
+
+
+async def test_expiry_ends_open_connections_and_rejects_new_ones(
+    cluster: LocalCluster, admin: holdfast.admin.Admin
+) -> None:
+    key = (await admin.create_key()).api_key
+    async with (
+        asyncio.timeout(50),
+        http_client(cluster, key) as http,
+        http.stream("POST", "/v1/hold", json={"name": "streamed"}) as stream,
+        grpc.aio.insecure_channel(cluster.grpc_address) as channel,
+    ):
+        (await http.post("/console/session", json={"api_key": key})).raise_for_status()
+        watch = Api(channel, key).locks("Watch", locks_pb2.WatchRequest(name="watched"))
+        await watch.read()
+        reader, writer = await asyncio.open_connection(*cluster.resp_address.split(":"))
+        writer.write(f"*2\r\n$4\r\nAUTH\r\n${len(key)}\r\n{key}\r\n".encode())
+        assert await reader.readline() == b"+OK\r\n"
+
+        await admin.rotate_key(key, overlap=0.3)
+
+        assert await reader.read() == b""
+        writer.close()
+        assert b"key expired" in await stream.aread()
+        with pytest.raises(grpc.aio.AioRpcError, match="key expired"):
+            await watch.read()
+        for path in ("/v1/locks", "/console/activity", "/metrics"):
+            response = await http.get(path)
+            assert (response.status_code, "key expired" in response.text) == (401, True)
+    with pytest.raises(Unauthenticated, match="key expired"):
+        await holdfast.connect(cluster.url, key)
+
+
+async def test_successor_continues_the_requests_holds_and_sessions_of_the_old_key(
+    cluster: LocalCluster, admin: holdfast.admin.Admin
+) -> None:
+    async def post(key: str, path: str, **body: object) -> dict:
+        async with http_client(cluster, key) as http:
+            return (await http.post(path, json=body, headers={"idempotency-key": path})).raise_for_status().json()
+
+    old = new = (await admin.create_key()).api_key
+    session = (await post(old, "/v1/sessions", ttl_ms=60_000))["session"]
+    grant = await post(old, "/v1/acquire", name="kept", session=session)
+    for _ in range(2):
+        new = (await admin.rotate_key(new, overlap=3600)).api_key
+    await admin.revoke_key(old)
+    assert (await post(new, "/v1/acquire", name="kept", session=session))["token"] == grant["token"]
+    await post(new, f"/v1/sessions/{session}/keepalive")
+    await post(new, "/v1/release", lock_id=grant["lock_id"])
+    assert not (await admin.lock("kept")).holders
+
+
+def test_commands_and_metrics_warn_of_an_expiry_that_survives_a_restart(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, value in {**cluster.environment, "HOLDFAST_OPERATOR_KEY": ""}.items():
+        monkeypatch.setenv(name, value)
+
+    def run(command: str, code: int = 0):
+        assert run_program(command.split()) == code
+        return capsys.readouterr()
+
+    for lifetime in ("soon", "0", "9999d"):
+        assert "expires" in run(f"key create worker --expires {lifetime}", 64).err
+    old = json.loads(run("key create worker --expires 90d --json").out)["key"]["id"]
+    assert old not in run("key list").err
+    new = json.loads(run(f"key rotate {old} --overlap 1h --expires 7d --json").out)["key"]["id"]
+    cluster.kill(1)
+    cluster.restart(1)
+    cluster.restart_router()
+    warnings = run("key list").err
+    assert f"key {old} was replaced and expires at" in warnings
+    assert f"holdfast key rotate {new}" in warnings
+    for key in (cluster.api_key, cluster.operator_key):
+        page = httpx.get(f"{cluster.http_url}/metrics", headers={"authorization": f"Bearer {key}"}, timeout=30).text
+        assert f'key="{old}",replaced="true"' in page
+        assert f'key="{new}",replaced="false"' in page
+
+
+def test_rotate_warns_only_if_the_calling_key_shortens_the_lifetime(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(caller: str, command: str) -> tuple[str, bool]:
+        for name, value in {**cluster.environment, "HOLDFAST_OPERATOR_KEY": "", "HOLDFAST_API_KEY": caller}.items():
+            monkeypatch.setenv(name, value)
+        assert run_program(command.split()) == 0
+        output = capsys.readouterr()
+        return output.out.strip(), "shorter lifetime" in output.err
+
+    key, _ = run(cluster.api_key, "key create rotator --role admin --expires 90d")
+    for caller in (cluster.api_key, cluster.operator_key, None):
+        key, has_warned = run(caller or key, f"key rotate {key}")
+        assert has_warned == (caller is None)
+
+
+def test_recovery_skips_an_operator_key_that_has_expired() -> None:
+    async def rotate() -> None:
+        async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
+            await admin.rotate_key(cluster.operator_key, overlap=0.001)
+
+    with LocalCluster(shape=SHAPE) as cluster:
+        asyncio.run(rotate())
+        assert run_program(["key", "recover", "--formation", str(cluster.formation)]) == 0

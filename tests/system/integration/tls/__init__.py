@@ -1,0 +1,1 @@
+"""TLS on every interface, and the certificates that it needs."""
