@@ -1,4 +1,4 @@
 """Pytest plugins that keep a busy machine from failing the tests.
 
-They also run among the tests of a release, so they cannot import today's ``tests`` package.
+``warm_start`` also runs among the tests of a release, so it cannot import today's ``tests`` package.
 """

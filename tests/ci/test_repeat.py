@@ -39,6 +39,7 @@ def wrong():
 FIRST_TIME = "os.path.exists(__file__ + '.ran') or (os.mkdir(__file__ + '.ran'), late())"
 REPEATED = {
     "wait_until": "late()",
+    "loss_in_its_name": "wait_until(bool, 'the lock to be free', 0.05)",
     "until": "asyncio.run(until(bool, 0.05))",
     "process": "subprocess.run(['sleep', '60'], timeout=0.05, capture_output=True)",
     "cluster": "from holdfast.cluster import LocalCluster; LocalCluster().start(0)",
@@ -49,8 +50,6 @@ NOT_REPEATED = {
     "other_timeout": "raise TimeoutError",
     "short_bound": "wait_until(bool, 'the page', 0.01)",
     "simulated_clock": "raise subprocess.TimeoutExpired('program', 3600)",
-    "loss_is_reported": "late()",
-    "wait_for_guarantee": "wait_until(bool, 'the lock to be free', 0.05)",
     "cleanup": "try: wrong()\n    finally: late()",
     "crash_in_output": "print('Fatal Python error'); late()",
     "crash_in_log": "(tmp_path / 'node.log').write_text('Traceback (most recent call last):'); late()",
@@ -68,10 +67,11 @@ class Project:
         (root / "conftest.py").write_text(CONFTEST)
         (root / "pytest.ini").write_text("[pytest]\naddopts = -p timeouts --import-mode=importlib --tb=short")
 
-    def add(self, folder: str, **bodies: str) -> None:
+    def add(self, folder: str, markers: str = "", **bodies: str) -> None:
         file = self.root / "tests" / folder / "test_it.py"
         file.parent.mkdir(parents=True)
-        file.write_text(HEADER + "".join(f"def test_{name}(tmp_path):\n    {body}\n" for name, body in bodies.items()))
+        tests = "".join(f"def test_{name}(tmp_path):\n    {body}\n" for name, body in bodies.items())
+        file.write_text(HEADER + markers + tests)
 
     def run(self, *options: str, defers: bool = True) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "pytest", *options, *[f"--defer-timeouts={self.records}"] * defers]
@@ -86,29 +86,39 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
 
 
 def test_only_recognised_timeouts_may_be_repeated_and_any_other_failure_fails_the_run(project):
-    project.add("agent", **REPEATED, **NOT_REPEATED)
-    for folder in ("simulation", "chaos", "shard/machine", "sdk/schedules", "system/holders", "system/languages"):
-        project.add(folder, page="late()")
+    project.add("router/console", **REPEATED, **NOT_REPEATED)
     done = project.run()
-    assert re.findall(r"<(tests/.*)>", done.stdout) == [f"tests/agent/test_it.py::test_{name}" for name in REPEATED]
+    assert re.findall(r"<(tests/.*)>", done.stdout) == [
+        f"tests/router/console/test_it.py::test_{name}" for name in REPEATED
+    ]
     assert (done.returncode, os.listdir(project.records)) == (1, [])
 
 
+def test_folder_and_marker_decide_which_timeouts_may_be_repeated(project):
+    timeouts = {"wait": "late()", "start": REPEATED["cluster"]}
+    for folder in ("agent", "system/holders", "system/languages", "system/monitoring"):
+        project.add(folder, **timeouts)
+    project.add("system/isolation", "pytestmark = pytest.mark.guarantee\n", **timeouts)
+    repeated = re.findall(r"<tests/(.*)/test_it.py::test_(.*)>", project.run().stdout)
+    starts = [(folder, "start") for folder in ("agent", "system/isolation", "system/monitoring")]
+    assert sorted(repeated) == [*starts, ("system/monitoring", "wait")]
+
+
 def test_timeout_fails_without_the_option(project):
-    project.add("agent", page=FIRST_TIME)
+    project.add("router/console", page=FIRST_TIME)
     assert project.run(defers=False).returncode == 1
 
 
 @pytest.mark.parametrize("body", ["os._exit(1)", "invalid syntax"])
 def test_crashed_worker_or_broken_file_beside_a_timeout_fails_the_run(project, body):
-    project.add("agent", page="late()")
+    project.add("router/console", page="late()")
     project.add("cli", page=body)
     assert project.run("-p", "xdist.plugin", "-n1", "--continue-on-collection-errors").returncode == 1
 
 
 def test_timeouts_in_three_files_pass_when_repeated_and_are_printed_last(project, capfd):
     for number in range(FILES_MAX):
-        project.add(f"agent/part{number}", page=FIRST_TIME, other="pass")
+        project.add(f"router/console/part{number}", page=FIRST_TIME, other="pass")
     assert project.run("-p", "xdist.plugin", "-n1").returncode == 0
     assert repeat(project.records) is None
     end = capfd.readouterr().out.partition(f"{FILES_MAX} passed")[2]
@@ -117,13 +127,13 @@ def test_timeouts_in_three_files_pass_when_repeated_and_are_printed_last(project
 
 def test_timeouts_in_four_files_are_not_repeated(project, capfd):
     for number in range(FILES_MAX + 1):
-        project.add(f"agent/part{number}", page=FIRST_TIME)
+        project.add(f"router/console/part{number}", page=FIRST_TIME)
     project.run()
     assert "at most 3 files, got 4" in repeat(project.records)
     assert "repeating" not in capfd.readouterr().out
 
 
 def test_second_timeout_fails(project):
-    project.add("agent", page="late()")
+    project.add("router/console", page="late()")
     project.run()
     assert "failed again" in repeat(project.records)

@@ -17,19 +17,15 @@ from pathlib import Path
 
 import pytest
 
-REAL_TIME = re.compile(
-    r"""tests/(
-        (agent|cli|common/servers|loadtests|router|shard/(backup|node|recorder))/ | sdk/(?!core/|schedules/)
-      | system/(contract|deadlocks|integration|isolation|kubernetes|monitoring)/
-      | system/released/(?!test_(logs|modules|names|python_versions)\.)
-    )""",
-    re.VERBOSE,
+NEVER = ("tests/chaos/", "tests/system/holders/", "tests/system/languages/")
+"""The folders that check the guarantees' bounds. Not even a slow start is repeated there."""
+SLOW_WAITS = (
+    *("tests/loadtests/", "tests/router/console/", "tests/shard/backup/", "tests/shard/recorder/"),
+    *(f"tests/system/{name}/" for name in ("isolation", "kubernetes", "monitoring")),
+    *(f"tests/system/integration/{name}/" for name in ("cluster", "commands", "deployment", "history")),
+    *(f"tests/system/integration/{name}/" for name in ("manual", "tenants", "tls")),
 )
-"""The tests that may be repeated. Those of holders, single-file clients and chaos check the guarantees' bounds."""
-GUARANTEES = re.compile(
-    r"(?<![a-z])(los[est]|ke(ep|pt)|held|holder|expir|renew|free|abandon|cancel|silen|overlap|token)", re.IGNORECASE
-)
-"""Words in a test's id or in its wait which show that the missing event may be one that a guarantee promises."""
+"""The folders whose waits are for something that no guarantee promises, unless a test is marked ``guarantee``."""
 CRASH = re.compile(r"Traceback \(most recent|Fatal Python error|Segmentation fault|exited with code")
 SLOW_START = re.compile(r".*(did not listen in time|not ready after)")
 LIMIT_S_MIN = 10
@@ -39,13 +35,14 @@ LIMIT_S_MIN = 10
 def may_repeat(item: pytest.Item, call: pytest.CallInfo[None], report: pytest.TestReport) -> bool:
     """Return whether a failure is a recognised timeout without a sign of anything worse."""
     failure = call.excinfo
-    if failure is None or call.when == "teardown" or not REAL_TIME.match(item.nodeid):
+    if failure is None or call.when == "teardown" or item.nodeid.startswith(NEVER):
         return False
     if any(map(item.get_closest_marker, ("seeded", "hypothesis"))) or _hides_another_error(failure.value):
         return False
+    may_wait_again = item.nodeid.startswith(SLOW_WAITS) and not item.get_closest_marker("guarantee")
     # A wait on a simulated clock takes less real time than its limit.
     timed_out = _is_slow_start(failure) or (
-        LIMIT_S_MIN <= _expired_limit_s(failure) <= call.duration and not _may_concern_guarantee(item, failure)
+        may_wait_again and LIMIT_S_MIN <= _expired_limit_s(failure) <= call.duration
     )
     return timed_out and not any(map(CRASH.search, _outputs(item, failure.value, report)))
 
@@ -59,22 +56,13 @@ def _is_slow_start(failure: pytest.ExceptionInfo[BaseException]) -> bool:
 
 
 def _expired_limit_s(failure: pytest.ExceptionInfo[BaseException]) -> float:
-    """Return the limit of the wait that has expired, or 0.
-
-    The helpers of a release raise no error of their own type, so the place of the error identifies them.
-    """
+    """Return the limit of the wait that has expired, or 0."""
     if isinstance(failure.value, subprocess.TimeoutExpired):
         return failure.value.timeout
     *_, origin = (each for each in failure.traceback if not Path(each.path).match("asyncio/timeouts.py"))
     if failure.type in (AssertionError, TimeoutError) and Path(origin.path).match("tests/support/polling.py"):
         return origin.locals.get("timeout_s") or origin.locals.get("seconds", 0)
     return 0
-
-
-def _may_concern_guarantee(item: pytest.Item, failure: pytest.ExceptionInfo[BaseException]) -> bool:
-    tests = item.config.rootpath / "tests"
-    waits = [str(each.statement) for each in failure.traceback if Path(each.path).is_relative_to(tests)]
-    return any(map(GUARANTEES.search, [item.nodeid, *waits]))
 
 
 def _hides_another_error(error: BaseException) -> bool:
@@ -120,12 +108,16 @@ class Recorder:
             return
         if not 0 < len(self._failures) == session.testsfailed:
             return
-        # The tree of a release is temporary, so the repeat builds it again from the checkout.
-        release, timeout_s = config.getoption("--release", None), config.getoption("--timeout", None)
-        command = [sys.executable, "-m", *(["tests.compatibility", f"--release={release}"] if release else ["pytest"])]
+        timeout_s = config.getoption("--timeout", None)
         record = {
-            "command": [*command, "--no-skips", *([f"--timeout={timeout_s}"] if timeout_s else [])],
-            "directory": None if release else str(config.rootpath),
+            "command": [
+                sys.executable,
+                "-m",
+                "pytest",
+                "--no-skips",
+                *([f"--timeout={timeout_s}"] if timeout_s else []),
+            ],
+            "directory": str(config.rootpath),
             "path": os.environ["PATH"],
             "failures": {
                 report.nodeid: "\n".join([report.longreprtext, *map("\n".join, report.sections)])

@@ -79,6 +79,7 @@ def restart_all_servers(cluster: LocalCluster) -> None:
     cluster.ready(all_nodes=True)
 
 
+@pytest.mark.guarantee
 def test_console_answers_six_questions_after_a_rolling_restart(
     served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +143,7 @@ def test_console_answers_six_questions_after_a_rolling_restart(
         browser.one("[aria-label=Events] tbody tr")
 
 
+@pytest.mark.guarantee
 def test_loss_in_an_outage_says_so(served: Served, browser: Browser) -> None:
     def loss(name: str, outage: Outage | None) -> LockRecord:
         return LockRecord("shop", name, START_MS, "expired", "", 5000, "", 1, 0, "", "", 0, "", "", outage)
@@ -156,6 +158,7 @@ def test_loss_in_an_outage_says_so(served: Served, browser: Browser) -> None:
         browser.one(".findings li", "The service was down when 2 of them expired")
 
 
+@pytest.mark.guarantee
 def test_prefixed_key_sees_only_its_own_losses(served: Served, browser: Browser, visitor: Visitor) -> None:
     served.admin("tenant.create", id="split")
     keys = {side: served.admin("key.create", tenant="split", prefix=f"{side}/")["api_key"] for side in ("a", "b")}
@@ -257,6 +260,7 @@ def test_pages_say_why_there_is_no_history(served: Served, browser: Browser, mon
             browser.one(".no-history", "history-size")
 
 
+@pytest.mark.guarantee
 def test_lock_history_is_sorted_over_all_holds(served: Served, browser: Browser) -> None:
     for owner in ("long", *["short"] * 11):
         held = served.acquire("sorted", metadata=owner)

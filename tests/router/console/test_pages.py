@@ -192,6 +192,7 @@ def test_listed_trace_opens_after_it_was_evicted(served: Served, browser: Browse
     browser.one("main .empty", "no trace with this id")
 
 
+@pytest.mark.guarantee
 def test_lock_page_shows_holders_waiters_and_marks(served: Served, browser: Browser) -> None:
     key = served.admin("key.create", tenant="shop", name="<b>editor</b>", prefix="{site}")["api_key"]
     name, page = "{site}/docs", "lock?name=%7Bsite%7D%2Fdocs"
@@ -254,6 +255,7 @@ def test_pages_show_usage_rejections_and_key_activity(served: Served, browser: B
     assert "shop" in rows
 
 
+@pytest.mark.guarantee
 def test_lock_is_broken_after_confirmation(served: Served, browser: Browser) -> None:
     served.acquire("stuck", metadata="old holder")
     browser.sign_in(served.shop)
@@ -322,6 +324,7 @@ def test_new_key_is_shown_only_once_and_revoking_it_signs_its_user_out(served: S
     browser.one(".sign-in [role=alert]", "his API key was revoked")
 
 
+@pytest.mark.guarantee
 def test_expiring_key_is_announced_and_its_user_can_rotate_it(served: Served, browser: Browser) -> None:
     made = served.admin("key.create", tenant="shop", name="brief", role="admin", expires_in_ms=3 * 86_400_000)
     browser.sign_in(made["api_key"])

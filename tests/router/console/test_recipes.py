@@ -100,6 +100,7 @@ def test_commands_show_their_outcomes(served: Served, visitor: Visitor, key: str
     assert outcomes(visitor) == {"exit-0": "succeeded", "exit-3": "failed"}
 
 
+@pytest.mark.guarantee
 def test_host_that_waits_and_then_skips_keeps_the_outcome(visitor: Visitor, client: holdfast.sync.Client) -> None:
     def try_late() -> None:
         with pytest.raises(holdfast.NotDue):

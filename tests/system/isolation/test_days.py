@@ -135,6 +135,7 @@ async def test_only_the_operator_sees_the_events(cluster: LocalCluster) -> None:
     assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED
 
 
+@pytest.mark.guarantee
 def test_restore_is_shown_and_a_reused_number_inherits_no_days(tmp_path: Path) -> None:
     old, new, backup = tmp_path / "old", tmp_path / "new", str(tmp_path / "backup")
     with LocalCluster(old, shape=Shape(1, 1, 1), **WITH_HISTORY) as cluster:

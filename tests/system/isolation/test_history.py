@@ -83,6 +83,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.guarantee
 async def test_tenant_and_operator_see_the_statistics_but_other_tenants_do_not(cluster: LocalCluster) -> None:
     key = busy_tenant(cluster, "shop")
     await_stats(cluster, lambda stats: stats["total"]["peak"]["held"] == 2, cluster.operator_key, tenant="shop")
@@ -107,6 +108,7 @@ def test_key_with_a_prefix_sees_only_the_contended_names_under_it(cluster: Local
     assert [stats_of(cluster, key, prefix=prefix).status_code for prefix in ("two/", "o")] == [403, 403]
 
 
+@pytest.mark.guarantee
 def test_records_and_traces_reveal_nothing_outside_the_tenant_or_the_prefix(cluster: LocalCluster) -> None:
     key = operate(cluster, "tenant.create", id="records")["api_key"]
     lose_and_time_out(cluster, key, "one/a", "two/a")
@@ -129,6 +131,7 @@ def test_records_and_traces_reveal_nothing_outside_the_tenant_or_the_prefix(clus
         assert records_of(cluster, "trace.list", other, **query).json()["result"]["traces"] == []
 
 
+@pytest.mark.guarantee
 async def test_key_with_a_prefix_does_not_see_the_holder_of_a_tree_lock_above_it(cluster: LocalCluster) -> None:
     key, leaf = operate(cluster, "tenant.create", id="trees")["api_key"], "{t}/one/leaf"
     limited = operate(cluster, "key.create", tenant="trees", role="read", prefix="{t}/one/")["api_key"]
@@ -147,6 +150,7 @@ def test_invalid_range_or_prefix_is_rejected(cluster: LocalCluster, fields: dict
     assert (response.status_code, " must be " in response.text) == (400, True)
 
 
+@pytest.mark.guarantee
 def test_new_tenant_with_the_id_of_a_deleted_one_has_no_history(cluster: LocalCluster) -> None:
     lose_and_time_out(cluster, busy_tenant(cluster, "again"), "gone")
     operate(cluster, "tenant.suspend", tenant="again")
@@ -156,6 +160,7 @@ def test_new_tenant_with_the_id_of_a_deleted_one_has_no_history(cluster: LocalCl
     assert_no_activity(cluster, operate(cluster, "tenant.create", id="again")["api_key"])
 
 
+@pytest.mark.guarantee
 def test_restore_keeps_the_history_of_its_tenants_and_hides_that_of_a_reused_number(tmp_path: Path) -> None:
     old, new, backup = tmp_path / "old", tmp_path / "new", str(tmp_path / "backup")
     with LocalCluster(old, shape=Shape(1, 1, 1), **WITH_HISTORY) as cluster:

@@ -59,6 +59,7 @@ def job_of(pods: Pods) -> str:
     return name
 
 
+@pytest.mark.guarantee
 def test_default_release_is_founded_by_hand_and_grows_and_replaces_a_lost_volume(plane: ControlPlane) -> None:
     nodes, router = [f"holdfast-node-{number}" for number in range(4)], "holdfast-router"
     plane.add_namespace("locks", "restricted")

@@ -83,6 +83,7 @@ def test_form_founds_only_once_and_restores_a_backup(plane: ControlPlane, tmp_pa
         assert "shop" in holdfast(pods, "tenant", "list")
 
 
+@pytest.mark.guarantee
 def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: ControlPlane, tmp_path: Path) -> None:
     tree = check_out(RELEASE_0_5, tmp_path / "released")
     released = {"PYTHONPATH": environment_of(tree)["PYTHONPATH"]}
