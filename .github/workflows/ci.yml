@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [check, test, integration, slow, holders, deployment, packaging, compatibility]
+        stage: [check, test, integration, long, holders, packaging, compatibility, models, slow, stores, deployment]
     container:
       image: debian:12
       # Fault tests cut network links and mount file systems. Tests also need an init process that reaps orphans.

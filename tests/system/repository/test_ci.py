@@ -17,29 +17,41 @@ from .test_install_commands import planned
 
 SCRIPT = (ROOT / ".ci/run").read_text()
 STAGES = dict(re.findall(r"^stage_(\w+)\(\) \{\n(.*?)^\}", SCRIPT, re.MULTILINE | re.DOTALL))
+DEFAULT_RUN = SCRIPT.partition('stages "$@"')[2]
 
 
-def test_every_test_has_a_suite_that_a_stage_runs():
-    files = [file.relative_to(suites.HERE).as_posix() for file in suites.HERE.rglob("test_*.py")]
-    needed = {suites.suite_of(file, markers) for file in files for markers in ([], ["needs"], ["long"])}
-    targets = " ".join(re.findall(r"\b(?:run|as_ordinary_user make) ([\w -]+)", "".join(STAGES.values()))).split()
-    assert needed <= set(targets)
+def targets_of(stages):
+    commands = "".join(STAGES[stage] for stage in stages)
+    return set(" ".join(re.findall(r"\b(?:run|as_ordinary_user make) ([\w -]+)", commands)).split())
+
+
+def stages_in(script):
+    return " ".join(re.findall(r"\bstages ([a-z ]+)", script)).split()
+
+
+def test_every_folder_has_suites_that_a_stage_runs():
+    assert all(fast in suites.FAST and long in suites.LONG for fast, long in suites.FOLDERS.values())
+    assert all((suites.HERE / folder).is_dir() for folder in suites.FOLDERS)
+    assert set(suites.SUITES) <= targets_of(STAGES)
 
 
 @needs("make")
 @pytest.mark.parametrize("suite", suites.SUITES)
 def test_make_target_runs_its_whole_suite(suite):
     selection = re.sub(r".* -m pytest| -n \d| --(dist |timeout=|durations=)\w+", "", planned(suite).splitlines()[-1])
-    folders = " ".join(f"tests/{folder.rstrip('/')}" for folder in suites.LONG.get(suite, ()))
+    folders = " ".join(f"tests/{folder}" for folder, names in suites.FOLDERS.items() if suite in names)
     assert selection.strip() in (f"--suite {suite}", f"-m 'not soak' {folders}")
 
 
-def test_default_run_and_workflow_have_every_stage():
+def test_full_run_and_workflow_have_every_stage():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     assert workflow["jobs"]["ci"]["strategy"]["matrix"]["stage"] == list(STAGES)
-    assert sorted(" ".join(re.findall(r'\bstages ([a-z ]+)"?', SCRIPT.partition("# All stages")[2])).split()) == sorted(
-        STAGES
-    )
+    assert sorted(stages_in(DEFAULT_RUN)) == sorted(STAGES)
+
+
+def test_each_change_runs_the_linters_the_holders_the_wheel_and_the_edited_tests():
+    targets = targets_of(stages_in(DEFAULT_RUN.partition('[ -n "$sample" ] ||')[0]))
+    assert {"check", *suites.FAST, "test-long", "holders", "wheel", "compatibility"} <= targets
 
 
 def test_unknown_stage_is_rejected_with_the_known_ones():
@@ -48,11 +60,44 @@ def test_unknown_stage_is_rejected_with_the_known_ones():
     assert " ".join(STAGES) in done.stderr
 
 
-def test_suites_list_only_existing_tests():
-    for entry in (*suites.INTEGRATION, *suites.END_TO_END):
-        path, _, test = entry.partition("::")
-        assert (suites.HERE / path).exists(), entry
-        assert not test or f"def {test.partition('[')[0]}(" in (suites.HERE / path).read_text(), entry
+@pytest.mark.parametrize(
+    ("folder", "markers", "suite"),
+    [
+        ("sdk/core", [], "test"),
+        ("sdk/core", [pytest.mark.long], "test-long"),
+        ("sdk/kit", [pytest.mark.long], "stores"),
+        ("new", [], "test-integration"),
+        ("new", [pytest.mark.long], "slow"),
+        ("new", [pytest.mark.suite("test")], "test"),
+        ("new", [pytest.mark.suite("test"), pytest.mark.long], "slow"),
+        ("new", [pytest.mark.suite("test"), pytest.mark.needs("go")], "test-integration"),
+        ("new", [pytest.mark.suite("test-long")], "test-integration"),
+        ("new", [pytest.mark.suite("test-long"), pytest.mark.long], "test-long"),
+        ("new", [pytest.mark.suite("test-long"), pytest.mark.long, pytest.mark.soak], "soak"),
+        ("sdk", [pytest.mark.suite("test"), pytest.mark.suite("test-integration")], "test"),
+    ],
+)
+def test_folder_and_markers_decide_the_suite(request, folder, markers, suite):
+    assert suites.suite_of(item_in(request, folder, markers)) == suite
+
+
+def test_unknown_suite_in_a_marker_is_rejected(request):
+    with pytest.raises(pytest.UsageError, match="got 'tset'"):
+        suites.suite_of(item_in(request, "sdk", [pytest.mark.suite("tset")]))
+
+
+def item_in(request, folder, markers):
+    module = pytest.Module.from_parent(request.session, path=suites.HERE / folder / "test_it.py")
+    test = pytest.Function.from_parent(module, name="test_it", callobj=lambda: None)
+    for marker in markers:
+        test.add_marker(marker)
+    return test
+
+
+def test_suite_markers_stand_in_test_files():
+    """``--suite`` imports a file from another suite's folder only if the marker is in its text."""
+    helpers = [file for file in suites.HERE.rglob("*.py") if not file.match("test_*.py")]
+    assert [file for file in helpers if "mark.suite(" in file.read_text()] == []
 
 
 def test_sample_has_each_scenario_and_each_way_to_hold_a_lock():
