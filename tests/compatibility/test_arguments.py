@@ -1,10 +1,10 @@
-"""``--release`` selects the releases, and all other arguments reach pytest."""
+"""``--release`` and ``--all`` select the tests, and all other arguments reach pytest."""
 
 from __future__ import annotations
 
 import pytest
 
-from .__main__ import RELEASES, parse_arguments, unedited_tests
+from .__main__ import RELEASES, has_passed, parse_arguments
 
 OPTIONS = ["-n", "0", "-m", "not long", "-ra", "tests/sdk"]
 
@@ -14,19 +14,16 @@ OPTIONS = ["-n", "0", "-m", "not long", "-ra", "tests/sdk"]
     [([], list(RELEASES)), (["--release", "0.5.0"], ["0.5.0"]), (["--release=newest"], list(RELEASES)[-1:])],
 )
 def test_release_option_selects_versions_and_is_not_passed_on(selection, versions):
-    assert parse_arguments([*OPTIONS[:2], *selection, *OPTIONS[2:]]) == (versions, OPTIONS)
+    assert parse_arguments([*OPTIONS[:2], *selection, *OPTIONS[2:]]) == (versions, False, OPTIONS)
 
 
-def test_edited_option_keeps_tests_that_were_changed_or_removed_or_whose_helper_was(tmp_path):
-    released = dict.fromkeys(["a/test_same", "a/test_changed", "a/test_gone", "b/conftest", "b/c/test_same"], "")
-    current = {**released, "a/test_changed": "pass", "b/conftest": "pass"}
-    del current["a/test_gone"]
-    for tree, files in (("old", released), ("new", current)):
-        for name, text in files.items():
-            file = tmp_path / tree / "tests" / f"{name}.py"
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(text)
-    assert unedited_tests(tmp_path / "old", tmp_path / "new") == [tmp_path / "old/tests/a/test_same.py"]
+def test_all_option_is_not_passed_on():
+    assert parse_arguments(["--all", *OPTIONS]) == (list(RELEASES), True, OPTIONS)
+
+
+@pytest.mark.parametrize(("codes", "passed"), [([0, 0], True), ([5, 0], True), ([5, 5], False), ([0, 1], False)])
+def test_run_passes_if_a_release_has_matching_tests_and_none_fails(codes, passed):
+    assert has_passed(codes) == passed
 
 
 def test_unknown_release_is_rejected_with_the_known_ones(capsys):
