@@ -26,6 +26,7 @@ from .sdk.connection import ClientConnection
 
 Amounts = tuple[int, int, int]
 """A tenant's numbers of held locks, waiting acquires and sessions."""
+# Nodes send the amounts in this order, so it never changes.
 USAGE_QUOTAS: Final = ("held", "waiters", "sessions")
 """The names of the quotas, in the order of the values in :data:`Amounts`."""
 

@@ -47,6 +47,7 @@ _TOTALS_BOUNDS_S: Final = tuple(bound / 1000 for bound in TOTALS_BOUNDS_MS)
 _END_REASONS: Final = tuple(reason for reason in Reason if Reason.RELEASED <= reason <= Reason.CANCELLED)
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class _RouterMetrics(Struct, array_like=True, frozen=True):
     """One router's measurements for a tenant since the router started."""
 

@@ -1,4 +1,7 @@
-"""The serialized state of a client, from which the next run of the same program resumes after a reload."""
+"""The serialized state of a client, from which the next run of the same program resumes after a reload.
+
+The structs are stored by position, and the next run may be of another release. Only append fields, each with a default.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The messages between Locust's greenlets and the ``_host`` process. Each is a length followed by msgpack."""
+"""The messages between Locust's greenlets and the ``_host`` process. Each is a length followed by msgpack.
+
+The structs are sent by position, but both ends are of one release and can change together.
+"""
 
 from __future__ import annotations
 

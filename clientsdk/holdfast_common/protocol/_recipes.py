@@ -10,6 +10,7 @@ from msgspec import Struct
 from .frames import LockView
 
 
+# The numbers are stored. Never change or reuse one. A new member needs a new level.
 class RunOutcome(enum.IntEnum):
     """The way in which a run of a job ended. A RELEASE can report it in its ``ttl`` column."""
 
@@ -29,6 +30,7 @@ ONLY_TROUBLED: Final = 1
 """A flag in the token column of a JOBS: list only the jobs that are overdue, or whose last run failed or was lost."""
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class JobView(Struct, array_like=True, gc=False):
     lock: LockView
     outcome: int
@@ -42,6 +44,7 @@ class JobView(Struct, array_like=True, gc=False):
     """The time since the last run with an outcome ended."""
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class JobPage(Struct, array_like=True, gc=False):
     """The result of JOBS. The counts cover all jobs that the read has scanned, even if they are not listed."""
 
@@ -54,6 +57,7 @@ class JobPage(Struct, array_like=True, gc=False):
     """The last name that was scanned, or empty if no job follows."""
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class QueueView(Struct, array_like=True, gc=False):
     name: str
     available: int
@@ -61,6 +65,7 @@ class QueueView(Struct, array_like=True, gc=False):
     longest_ms: int
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class QueuePage(Struct, array_like=True, gc=False):
     """The result of QUEUES. The counts cover all of the tenant's offers in the group, whatever the prefix."""
 

@@ -2,6 +2,8 @@
 
 They use the framing of ``protocol.stream`` on a Unix socket. HELLO, WELCOME, REFUSED, PING and PONG come
 from :mod:`holdfast_common.protocol.messages`. The agent's own message kinds start at 32.
+
+The structs are sent by position, also between releases. Only append fields, each with a default.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ IDLE_LOCKS: Final = 10_000
 """The default number of released locks that the agent keeps for reuse, per API key."""
 
 
+# The numbers are sent between releases. Never change or reuse one; a new member gets a new number.
 class AgentMsg(enum.IntEnum):
     """The kinds of agent messages, with the direction and body of each."""
 

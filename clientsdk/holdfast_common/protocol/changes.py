@@ -6,6 +6,9 @@ carried in the change.
 
 If an administrative request already contains everything that the change needs, one class serves as both. The other
 requests and all results are in ``administration``.
+
+The structs are encoded by position. Log entries and snapshots store changes, their responses and the audit records, so
+any change to those or to an action needs a new level. The others may gain fields with defaults at their end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The messages of deadlock detection (``docs/internals/adr/0014-deadlock-detection.md``)."""
+"""The messages of deadlock detection (``docs/internals/adr/0014-deadlock-detection.md``).
+
+The structs are sent by position, also between releases. Only append fields, each with a default.
+"""
 
 from __future__ import annotations
 

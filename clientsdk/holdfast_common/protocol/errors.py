@@ -10,6 +10,8 @@ import enum
 from typing import Any, ClassVar
 
 
+# The numbers are sent, and the meta group stores some. Never change or reuse one. That group may use a new one only
+# from a new level on.
 class Code(enum.IntEnum):
     """The reason for which a whole request was refused. All codes except ``OUTCOME_UNKNOWN`` are rejections."""
 

@@ -1,7 +1,8 @@
 """The rows of the history, and the bodies of HISTORY messages (``docs/internals/history.md``).
 
-Recorders store :class:`Point` and the bodies of records as they are encoded here. Later releases may therefore only
-append fields with defaults. Times are Unix milliseconds, and a range includes its start but not its end.
+Recorders store :class:`Point` and the bodies of records as they are encoded here. All structs and tuples are encoded
+by position, so a tuple never changes, and later releases may only append fields with defaults to a struct. Times are
+Unix milliseconds, and a range includes its start but not its end.
 """
 
 from __future__ import annotations
@@ -112,6 +113,7 @@ def most_contended(locks: dict[str, Contention]) -> dict[str, Contention]:
 # Records.
 
 
+# The history file stores the numbers. Never change or reuse one; a new kind gets a new number.
 class RecordKind(enum.IntEnum):
     """The kinds of records. Each has its own retention and its own share of the file."""
 
@@ -372,6 +374,7 @@ LOW_DISK: Final = f"the node's disk has less than {HISTORY_FREE_BYTES >> 30} GiB
 """The text with which a recorder rejects all requests while its node needs the space."""
 
 
+# The numbers are sent between releases. Never change or reuse one; a new member gets a new number.
 class Failure(enum.IntEnum):
     NONE = 0
     REJECTED = 1

@@ -1,4 +1,8 @@
-"""The messages of the stream protocol. Each has a header (see ``stream``) and a msgpack body of a type defined here."""
+"""The messages of the stream protocol. Each has a header (see ``stream``) and a msgpack body of a type defined here.
+
+The structs are sent by position, also between releases. Only append fields, each with a default. Those with a comment
+that says so are also stored.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ from holdfast_common.protocol.tenants import DEFAULT_POOL, DEFAULT_POOL_NAME, Te
 Struct = msgspec.Struct
 
 
+# The numbers are sent between releases. Never change or reuse one; a new member gets a new number.
 class Msg(enum.IntEnum):
     """The kinds of messages, with the direction and body of each."""
 
@@ -134,6 +139,7 @@ class Msg(enum.IntEnum):
     """Router to an SDK whose HELLO has ``rebalances``, with an empty body: another router has started or returned."""
 
 
+# The values are sent between releases. Never change one.
 class Role(enum.StrEnum):
     CLIENT = "client"
     PROCESS = "process"
@@ -261,6 +267,7 @@ class GroupRequestBody(Struct, array_like=True, gc=False):
     batches: msgspec.Raw
 
 
+# Stored by position. Any change to the fields needs a new level.
 class SlotTable(Struct, array_like=True, frozen=True):
     """The group of each of the 4,096 slots, as two little-endian bytes per slot."""
 
@@ -289,17 +296,20 @@ class GroupRole(Struct, array_like=True, frozen=True):
     """The level of the group's state (``holdfast_common.protocol.levels``), or 0 if not reported."""
 
 
+# Stored by position. Any change to the fields needs a new level.
 class NodeRecord(Struct, array_like=True, frozen=True):
     node: int
     address: str
     identity: str
 
 
+# Stored by position. Any change to the fields needs a new level.
 class GroupRecord(Struct, array_like=True, frozen=True):
     group: int
     members: tuple[int, ...]
 
 
+# Stored by position. Any change to the fields needs a new level.
 class PoolRecord(Struct, array_like=True, frozen=True):
     """A set of shard groups with its own slot table."""
 
@@ -324,6 +334,7 @@ def _count_slots(table: SlotTable) -> Counter[int]:
     return Counter(slot_owners(table))
 
 
+# Stored by position. Any change to the fields needs a new level.
 class MetaRecord(Struct, array_like=True, frozen=True):
     """The cluster state that the meta group stores and routers watch. ``version`` only increases."""
 

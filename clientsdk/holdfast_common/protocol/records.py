@@ -1,6 +1,6 @@
 """The bodies of the history's records of losses, timeouts and traces (``docs/internals/history.md``).
 
-Recorders store them as they are encoded here, so later releases may only append fields with defaults.
+Recorders store them by position, so later releases may only append fields with defaults.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ FOREVER: Final = 2**53 - 1
 DIGEST_BYTES: Final = 16
 
 
+# The numbers are stored. Never change or reuse one. A new member needs a new level.
 class KeyType(enum.IntEnum):
     """The state of a lock name as a Redis client sees it."""
 
@@ -39,6 +40,7 @@ def redis_type_name(key_type: int, value: bytes) -> str:
     return "hash" if key_type == KeyType.SORTED_SET and value.startswith(HASH_PREFIX) else TYPE_NAMES.get(key_type, "")
 
 
+# Part of the responses to writes, by position. Any change to the fields needs a new level.
 class KeyView(Struct, array_like=True, frozen=True, gc=False):
     """The detail of a BUSY response to CREATE or UPDATE. A foreign name has only a remaining time."""
 

@@ -1,4 +1,7 @@
-"""The messages with which routers learn of each other and exchange data through the nodes (ADR 13)."""
+"""The messages with which routers learn of each other and exchange data through the nodes (ADR 13).
+
+The structs are sent by position, also between releases. Only append fields, each with a default.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ ROUTER_RETENTION_S: Final = 300.0
 """The time for which nodes list a router after it has disconnected."""
 
 
+# The numbers are sent between releases. Never change or reuse one; a new member gets a new number.
 class RouterState(enum.IntEnum):
     """A router's state as one node sees it. If nodes disagree, the highest value counts."""
 
@@ -45,6 +49,7 @@ class RouterRecord(Struct, array_like=True, frozen=True):
         return f"{self.host}:{self.address.rpartition(':')[2]}" if self.address else self.host
 
 
+# The numbers are sent between releases. Never change or reuse one; a new member gets a new number.
 class Purpose(enum.IntEnum):
     NOTICE = 0
     REQUEST = 1

@@ -25,6 +25,7 @@ UNCOUNTED: Final = TOKEN_MAX
 the number of such parts that a group may keep for the tenant."""
 
 _MAGIC: Final = b"\xff"
+# Groups store the notes in this binary layout, in the order of the fields of Note. A change needs a new level.
 _NOTE: Final = Layout("<HQ??")
 
 
@@ -39,6 +40,7 @@ class Note(NamedTuple):
     """Whether the session has continued without the part. The session then survives if the part is missing."""
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class PartView(Struct, array_like=True, frozen=True):
     """The state of a session's part, without its locks."""
 

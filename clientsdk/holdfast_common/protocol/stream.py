@@ -35,6 +35,7 @@ from holdfast_common.protocol.messages import Msg, refusal_of
 from holdfast_common.protocol.security.tls import ALPN
 from holdfast_common.protocol.text.addresses import join_address
 
+# Every release reads this header, so it never changes.
 _HEADER: Final = struct.Struct("<IBHI")
 HEADER_BYTES: Final = _HEADER.size
 _pack_header: Final = _HEADER.pack

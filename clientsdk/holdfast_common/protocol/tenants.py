@@ -1,4 +1,7 @@
-"""Tenants, their quotas and their API keys, as the meta group stores them and sends them to every router."""
+"""Tenants, their quotas and their API keys, as the meta group stores them and sends them to every router.
+
+Log entries or snapshots store the ``array_like`` structs by position. Any change to their fields needs a new level.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,14 @@ DEFAULT_POOL: Final = 0
 DEFAULT_POOL_NAME: Final = "default"
 
 
+# The values are stored. Never change one. A new member needs a new level.
 class TenantState(enum.StrEnum):
     ACTIVE = "active"
     SUSPENDED = "suspended"
     """The tenant's requests are rejected and its connections are closed. Its locks expire with their leases."""
 
 
+# The values are stored. Never change one. A new member needs a new level.
 class KeyRole(enum.StrEnum):
     """The role of an API key. Each role includes the permissions of the roles before it."""
 

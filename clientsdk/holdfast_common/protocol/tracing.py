@@ -2,6 +2,8 @@
 
 Only sampled operations have one. It follows the batch as a trailing field, which older releases skip and which is never
 written to the log.
+
+The structs are sent by position, also between releases. Only append fields, each with a default.
 """
 
 from __future__ import annotations

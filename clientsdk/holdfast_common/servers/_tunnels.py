@@ -23,6 +23,7 @@ for how long a tunnel can delay the Raft messages with which it shares a connect
 SEGMENT_BYTES_MAX: Final = WINDOW_BYTES // 8
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class Segment(Struct, array_like=True):
     """The body of TO_NODE and TO_ROUTER. The request id of the message is the router's number for the tunnel."""
 

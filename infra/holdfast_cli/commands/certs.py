@@ -28,6 +28,7 @@ _DAYS = 365
 _T = TypeVar("_T")
 
 
+# The first field of a NodeRecord, which the formation stores by position.
 class _Node(msgspec.Struct, array_like=True):
     node: int
 

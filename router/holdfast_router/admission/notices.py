@@ -1,4 +1,7 @@
-"""The notices with which routers share rates. A compiled module cannot define them (ADR 7)."""
+"""The notices with which routers share rates. A compiled module cannot define them (ADR 7).
+
+The structs are sent by position, also between releases. Only append fields, each with a default.
+"""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ PATH: Final = "/console"
 _PURPOSE: Final = b"console"
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class _CookieContent(Struct, array_like=True, frozen=True):
     key: str
     """The id of the API key."""

@@ -19,6 +19,7 @@ WAITERS_SHOWN_MAX: Final = 32
 HOLDS_SHOWN_MAX: Final = 4
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class Confirmed(Struct, array_like=True, frozen=True):
     """A deadlock, as routers exchange it."""
 

@@ -29,6 +29,7 @@ class ReportingClient(Protocol):
     host: str
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class Report(Struct, array_like=True, frozen=True):
     """A client's report, as routers exchange it."""
 

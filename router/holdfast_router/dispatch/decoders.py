@@ -1,6 +1,8 @@
 """Decoders that read only the first columns of a batch or of its results.
 
 They are in a separate module because compiled modules cannot define msgspec structs (ADR 7).
+
+Each struct repeats the first fields of one in ``protocol.frames``, and must keep their positions.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The price of reading a lock with many holders, in scanned rows. Reads and notifications of all interfaces pay it.
 
 A leader needs about as long to describe 20 holders as for an ordinary operation, and they take about 2 KiB.
+
+Each struct repeats the first fields of the message that it reads, and must keep their positions.
 """
 
 from __future__ import annotations

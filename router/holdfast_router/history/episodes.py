@@ -1,6 +1,6 @@
 """Turns successive observations of the cluster into events.
 
-Later releases may only append fields with defaults to the stored types.
+The history stores the structs by position, so later releases may only append fields with defaults.
 """
 
 from __future__ import annotations

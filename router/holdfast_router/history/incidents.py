@@ -30,6 +30,7 @@ from .scope import Scope, scope_of, tenant_id_of
 from .stats import gaps_of
 
 DEFAULT_RANGE_MS: Final = 86_400_000
+# The layout of a cursor, which a router of another release may read, so it never changes.
 _POSITION: Final = struct.Struct(">3Q")
 
 

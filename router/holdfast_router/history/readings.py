@@ -1,4 +1,4 @@
-"""The stored usage readings. Later releases may only append fields with defaults to their types."""
+"""The usage readings. They are stored by position, so later releases may only append fields with defaults."""
 
 from __future__ import annotations
 

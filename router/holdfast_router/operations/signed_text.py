@@ -1,4 +1,7 @@
-"""Session handles, cursors and receipts as signed strings, which callers cannot modify or use with another tenant."""
+"""Session handles, cursors and receipts as signed strings, which callers cannot modify or use with another tenant.
+
+The structs are encoded by position, and routers of other releases read them. Only append fields, each with a default.
+"""
 
 from __future__ import annotations
 

@@ -25,6 +25,7 @@ Rows = list[tuple[float, bytes]]
 ROWS_PER_STEP: Final = 8
 """The number of rows that cost as much as a step of a script. Every command handles the whole set."""
 
+# A key's value stores this tuple by position, and routers of every release read it, so it never changes.
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[int | None, Rows])
 
 

@@ -1,6 +1,8 @@
 """The backup file, which contains one snapshot of each group. docs/internals/backup-format.md specifies the format.
 
 The reader and the writer keep only one chunk of a snapshot in memory.
+
+The binary layouts and the tags are stored. A change needs a new format version, and old files must remain readable.
 """
 
 from __future__ import annotations

@@ -36,6 +36,7 @@ from .table.timers import Timers
 PLAIN_VERSION: Final = 1
 CONTROL_VERSION: Final = 2
 """The version of an entry that has a ``Control`` record after its group requests."""
+# Log entries and digests contain these binary layouts. A change needs a new level and a new version of the entry.
 _HEAD: Final = struct.Struct("<BQQI")
 _HEAD_BYTES: Final = _HEAD.size
 _LENGTH: Final = struct.Struct("<I")

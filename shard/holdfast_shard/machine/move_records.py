@@ -2,6 +2,8 @@
 
 Each step is the ``change`` of a MOVE operation of tenant 0. Steps may be repeated or arrive late: a group ignores one
 unless its move number is above that of the group's last export or import (``docs/internals/locks.md``, Moving slots).
+
+Log entries or snapshots store the ``array_like`` structs by position. Any change to their fields needs a new level.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The records and errors of the state machines. They are separate from the machines, which are compiled (ADR 7)."""
+"""The records and errors of the state machines. They are separate from the machines, which are compiled (ADR 7).
+
+Log entries or snapshots store the structs of this module by position. Any change to their fields needs a new level.
+"""
 
 from __future__ import annotations
 

@@ -32,6 +32,7 @@ REPLACES: Final = (
 
 Entry = tuple[bytes, int, int]
 
+# The journal stores these types. Never change or reuse one. A new type needs a new level.
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
 CONFIG: Final = b"\x04"

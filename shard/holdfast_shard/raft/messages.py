@@ -2,6 +2,9 @@
 
 Every message contains its group and the sender's term. The enclosing bundle contains the connection number and the
 message number.
+
+The structs are sent by position, and nodes reject unknown fields, so a released one never changes. Add a message with a
+new tag instead, and send it only from a new level on.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The record format of the journal's segment files, and the index of which segments contain live entries.
 
 docs/internals/journal-format.md specifies the format.
+
+The binary layouts and the tags are stored. A change needs a new format version, and old files must remain readable.
 """
 
 from __future__ import annotations

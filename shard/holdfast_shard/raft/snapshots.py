@@ -2,6 +2,8 @@
 
 Each file is written under a temporary name, synced, and then renamed. docs/internals/journal-format.md specifies the
 format.
+
+The binary layouts and the tags are stored. A change needs a new format version, and old files must remain readable.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The list of a group's voters, in the form in which CONFIG entries and snapshots store it."""
+"""The list of a group's voters, in the form in which CONFIG entries and snapshots store it.
+
+The binary layout is stored, so a change needs a new level and a new version of the snapshot file.
+"""
 
 from __future__ import annotations
 

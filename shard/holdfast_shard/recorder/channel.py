@@ -12,6 +12,7 @@ SALVAGE_FILE: Final = f"{FILE}.salvage"
 """A damaged file whose intact rows have not all been moved to the new one yet."""
 FILES: Final = (FILE, WAL_FILE, CORRUPT_FILE, SALVAGE_FILE)
 
+# Only a node and its own recorder exchange these headers, so both ends can change together.
 REQUEST_HEADER: Final = struct.Struct("<IdqH")
 """The length of the body, the ``time.monotonic()`` of sending, the cluster's Unix time in milliseconds, and the number
 of replicas of the meta group, which is 0 if this node has none. An empty body is a *tick*, on which the recorder writes

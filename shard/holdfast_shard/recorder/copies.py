@@ -31,9 +31,11 @@ ROW_OVERHEAD_BYTES: Final = 48
 
 _CHANGES: Final = "writer = ? AND change > ? AND change <= ?"
 
+# A row of the table "records", in the order of its columns. Other releases read it, so it never changes.
 RecordRow = tuple[Count, Count, Count, Count, Count, Count, str, str, bytes]
 
 
+# Sent by position, also between releases. Only append fields, each with a default.
 class Copy(Struct, array_like=True):
     """The rows that a writer has changed after one change number and through another, by table."""
 

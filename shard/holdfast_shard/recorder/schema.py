@@ -1,4 +1,8 @@
-"""The tables of the history file. Later releases must open every earlier format."""
+"""The tables of the history file. Later releases must open every earlier format.
+
+Rows are inserted, copied and checksummed by position, so the order of the columns is part of the format. A change to a
+released table needs a new ``FORMAT``.
+"""
 
 from __future__ import annotations
 

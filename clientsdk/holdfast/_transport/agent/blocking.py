@@ -27,6 +27,7 @@ _RECEIVED_BYTES: Final = 65_536
 _RESPONSE_BYTES: Final = 256
 """The size of the first read. It fits a HELD, and is small enough for Python's fast allocator."""
 _FIRST_WAIT_MS: Final = 200
+# The header of protocol.stream, which never changes.
 _HEADER: Final = struct.Struct("<IBHI")
 _SUCCESS_KINDS: Final = (int(AgentMsg.HELD), int(AgentMsg.DONE))
 _DONTWAIT: Final = int(socket.MSG_DONTWAIT)

@@ -68,6 +68,7 @@ class UsageDayList(Struct, frozen=True):
     cursor: str
 
 
+# Programs may read the export by position, so only append columns.
 CSV_COLUMNS: Final = (
     "day", "tenant", "display", "number", "created_ms", "deleted", "from_ms", "to_ms", "lock_ms", "grants", "writes",
     "reads", "flags",

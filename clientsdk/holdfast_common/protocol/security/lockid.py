@@ -15,6 +15,7 @@ PREFIX: Final = "hf1_"
 _PURPOSE: Final = b"lock id"
 
 
+# Encoded by position. Callers keep LockIDs across upgrades, and routers reject unknown fields, so these never change.
 class LockID(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The identity of a grant: its tenant, lock name and fencing token."""
 

@@ -11,7 +11,10 @@ from typing import Final, NamedTuple
 BOUNDS_S: Final[tuple[float, ...]] = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
 )  # fmt: skip
-"""The default upper bounds of the buckets. They range from the time to apply one operation to that of a hung disk."""
+"""The default upper bounds of the buckets. They range from the time to apply one operation to that of a hung disk.
+
+The history stores counts by the index of their bucket, and servers exchange them by position, so these never change.
+"""
 RECENT_MAX: Final = 256
 
 

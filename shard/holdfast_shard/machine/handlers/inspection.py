@@ -69,6 +69,7 @@ from .recipe_reads import job_page, queue_page
 from .redis_keys import visible_deadline
 from .responses import NOT_HELD, RETRY, invalid, ok, refused
 
+# Snapshots store the index, as Hold.grant_kind. Only append names; a new one needs a new level.
 GRANT_KIND_NAMES = ("free", "queued", "stolen")
 SLOTS_PER_ROW = 16
 """The number of empty slots that can be skipped for the cost of reading one row."""

@@ -21,6 +21,7 @@ from .audit import AuditFields
 IDENTITY: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
 
+# Stored by position. Any change to the fields needs a new level.
 class Join(msgspec.Struct, array_like=True, frozen=True):
     """The body of JOIN, which the meta group's leader proposes for a new node."""
 

@@ -35,6 +35,7 @@ RATE_VALID_MS: Final = REPORT_EVERY_MS * 3 // 2
 """How long a reported rate stays valid. Rates must expire, because routers do not report idle tenants."""
 
 
+# Stored by position. Any change to the fields needs a new level.
 class _Row(msgspec.Struct, array_like=True, frozen=True):
     """One tenant's usage. Rows are immutable, because a snapshot in progress may still have to encode them."""
 

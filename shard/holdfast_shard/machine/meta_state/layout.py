@@ -2,6 +2,8 @@
 
 A node deletes its replica when the layout no longer includes it. The rules here ensure that a voter is never left out,
 even if the controller's commands to a group arrive late (``docs/internals/controller.md``).
+
+Log entries or snapshots store the structs of this module by position. Any change to their fields needs a new level.
 """
 
 from __future__ import annotations

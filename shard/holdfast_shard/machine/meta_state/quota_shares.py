@@ -42,6 +42,7 @@ BACKLOG_STRIDE = 4
 _VERSIONS_PER_MOVE = 2**28
 
 
+# Stored by position. Any change to the fields needs a new level.
 class Usage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A group's report about one tenant: the version of its quota share, the amounts in use, and the amounts rejected
     within the last second."""
@@ -52,11 +53,13 @@ class Usage(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     wanted: Amounts
 
 
+# Stored by position. Any change to the fields needs a new level.
 class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     group: int
     uses: list[Usage]
 
 
+# Stored by position. Any change to the fields needs a new level.
 class ShareRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """One quota share, as stored in a snapshot of the meta group. Version ``DELETED_VERSION`` means that the group has
     yet to confirm the tenant's deletion."""

@@ -20,6 +20,7 @@ HELD, SESSIONS = 0, 2
 FLOOR_MAX = 1024
 """The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
 
+# Stored by position. Any change to the fields needs a new level.
 Amounts = tuple[int, int, int]
 """An amount of each resource that is divided: held locks, waiters and sessions."""
 ZERO_AMOUNTS: Amounts = (0, 0, 0)

@@ -1,6 +1,8 @@
 """The meta group's side of moving slots: the open move and the slot table (level 5 and later).
 
 The cluster makes one move at a time. Each move has the next number, so the records of a deposed controller are void.
+
+Log entries or snapshots store the structs of this module by position. Any change to their fields needs a new level.
 """
 
 from __future__ import annotations

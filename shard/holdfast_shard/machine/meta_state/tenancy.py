@@ -102,6 +102,7 @@ ID_CHARS_SHOWN_MAX: Final = 64
 callers can send any string."""
 
 
+# Snapshots store this row and the following ones by position. Any change to their fields needs a new level.
 class _NextRow(msgspec.Struct, array_like=True, tag=0):
     next_number: int
     audit_seq: int

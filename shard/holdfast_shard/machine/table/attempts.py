@@ -12,6 +12,7 @@ from .rows import SEEN_BY_RETRY, Hold, Session
 ATTEMPTS_MAX: Final = 16
 """The most attempts that a hold lists. A hold that gets more can no longer be cancelled."""
 
+# Stored by position. Any change to the fields needs a new level.
 Attempt = tuple[int, int]
 """The (client, seq) of an acquire."""
 

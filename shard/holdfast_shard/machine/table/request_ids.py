@@ -12,6 +12,7 @@ from holdfast_common.protocol import limits
 _NEVER: Final = 1 << 60
 
 
+# Stored by position. Any change to the fields needs a new level.
 class PastRequest(NamedTuple):
     key: bytes
     """A digest of the request id and the lock name. Using a digest keeps the size of a record independent of the name's

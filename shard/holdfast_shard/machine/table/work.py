@@ -19,6 +19,7 @@ TREE_CHECK_STEPS: Final = 4
 """The work that it costs to check whether a tree lock can be granted. The check looks up each ancestor of the lock's
 name."""
 
+# Snapshots store the numbers of these tasks. Never change or reuse one. A new task needs a new level.
 GRANT_NEXT: Final = 0
 """The task that grants a lock to the waiters at the head of its queue."""
 SCAN_DESCENDANTS: Final = 1
@@ -30,8 +31,10 @@ RECALL: Final = 3
 END_CLAIMS: Final = 4
 """The task that cancels a tenant's waiting claims that do not follow the slot table, up to an arrival number."""
 
+# Stored by position. Any change to the fields needs a new level.
 Task = tuple[int, int, str]
 """A deferred task: (kind, slot, name). It refers to its row by name, so it is harmless if the row has been removed."""
+# Stored by position. Any change to the fields needs a new level.
 ArrivalRange = tuple[int, int]
 """The range of arrival numbers that a task examines."""
 ALL_ARRIVALS: Final = (0, NOT_FOUND)

@@ -16,6 +16,7 @@ LAGS_KEPT: Final = 8
 """The number of recent messages among which the quickest one counts."""
 
 _Seconds = Annotated[float, Meta(gt=-1e12, lt=1e12)]
+# Sent by position between releases. A tuple has a fixed length, so it never changes.
 _decode_times = decoder(tuple[_Seconds, _Seconds, _Seconds | None])
 
 

@@ -1,4 +1,7 @@
-"""The part of a group request that a node decodes in order to learn where to send each client's events."""
+"""The part of a group request that a node decodes in order to learn where to send each client's events.
+
+Each struct repeats the first fields of the message that it reads, and must keep their positions.
+"""
 
 from __future__ import annotations
 
