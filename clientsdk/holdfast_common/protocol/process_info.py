@@ -1,7 +1,8 @@
 """The description of the process behind a holder, a waiter or a session.
 
 A group stores it as opaque text of bounded length (see :meth:`ProcessInfo.pack`). Readers sanitise that text, so what a
-log entry does never depends on an interpreter's Unicode tables.
+log entry does never depends on an interpreter's Unicode tables. The text has the fields by position, and readers
+of every release expect exactly three.
 """
 
 from __future__ import annotations
