@@ -106,8 +106,6 @@ def run_release(version: str, options: list[str], *, everything: bool) -> int:
         if not (tree / "tests/ci").exists():  # Releases after 0.9.0 load their own plugins.
             shutil.copy(ROOT / "tests/ci/warm_start.py", tree)
             plugins += ["-p", "warm_start"]
-            # Such a release does not define which of its tests may be repeated.
-            options = [option for option in options if not option.startswith("--defer-timeouts=")]
         # Some tests replace PYTHONPATH with the tree.
         (tree / "sitecustomize.py").symlink_to(HERE / "aliases" / "sitecustomize.py")
         common = "tests/common" if (tree / "tests/common").is_dir() else "tests"
