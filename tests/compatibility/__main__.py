@@ -80,8 +80,12 @@ def select_tests(version: str) -> dict[str, bool]:
         selected |= {test: True for test in selected if test.startswith(HOLDERS)}
     print(f"{sum(selected.values())} of the {len(selected)} public test functions of {version} are selected.")
 
-    shared = ("tests/support", "tests/router", "tests/common", "tests/system")
-    paths = [path for path in files if is_public(path) or path.rpartition("/")[0] in shared]
+    shared = ("tests", "tests/router", "tests/common", "tests/system", "tests/shard/machine", "tests/shard/node")
+    paths = [
+        path
+        for path in files
+        if is_public(path) or path.rpartition("/")[0] in shared or path.startswith(("tests/support/", "tests/chaos/"))
+    ]
     if helpers := [path.removeprefix("tests/") for path in changed_helpers(files, paths, newer[0][0])]:
         print(textwrap.fill(f"These helpers changed afterwards, which selects no test: {' '.join(helpers)}", 120))
     return selected

@@ -58,10 +58,13 @@ def _form(files: Files, path: str, test: str, conftests: list[str]) -> frozenset
             pages |= _page_names(code)
             if imported:
                 module, original = imported
+                form.add((name, original))
                 if is_test_file(f"{module}.py") and f"{module}.py" in files:
                     waiting.append((f"{module}.py", original))
                 for helper in (f"{module}.py", f"{module}/{original}.py"):
-                    if helper in files and not is_test_file(helper):
+                    if helper in files and is_test_file(helper) and helper != f"{module}.py":
+                        waiting += [(helper, each) for each in definitions(helper, files[helper])]
+                    elif helper in files and not is_test_file(helper):
                         pages |= _page_names(files[helper].decode())
             elif file not in conftests:
                 form.add(code)
@@ -121,7 +124,8 @@ def _imported(
         module = str(folders[level - 1] / module)
     if module.partition("/")[0] == "tests":
         return [Definition("", imported=(module, alias.name))]
-    return []  # tests/system/released checks that the product keeps its module paths.
+    # tests/system/released checks that the product keeps its module paths, but an alias could hide a new name.
+    return [Definition(ast.unparse(alias))] if alias.asname else []
 
 
 def _bound_names(node: ast.stmt) -> list[str]:
@@ -130,7 +134,8 @@ def _bound_names(node: ast.stmt) -> list[str]:
         applies_to_all = "autouse" in options or node.name.startswith("pytest_")
         return [getattr(options.get("name"), "value", node.name), *[EVERY_TEST] * applies_to_all]
     targets = getattr(node, "targets", [node.target] if isinstance(node, ast.AnnAssign | ast.AugAssign) else [])
-    return [each.id for target in targets for each in ast.walk(target) if isinstance(each, ast.Name)] or [EVERY_TEST]
+    names = [each for target in targets for each in ast.walk(target) if isinstance(each, ast.Name)]
+    return [each.id for each in names if isinstance(each.ctx, ast.Store)] or [EVERY_TEST]
 
 
 @cache
