@@ -4,22 +4,30 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: '17 2 * * *'
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 180 # for the whole matrix of holders
     strategy:
       fail-fast: false
       matrix:
-        stage: [check, test, integration, long, holders, packaging, compatibility, models, slow, stores, deployment]
+        # A change gets the stages of .ci/run. A nightly or manual run gets those of .ci/run full.
+        stage: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
+          && '["check", "test", "integration", "long", "holders", "packaging", "compatibility"]'
+          || '["full check", "full test", "full integration", "full long", "full holders", "full packaging",
+          "full compatibility", "full models", "full slow", "full stores", "full deployment"]') }}
     container:
       image: debian:12
       # Fault tests cut network links and mount file systems. Tests also need an init process that reaps orphans.

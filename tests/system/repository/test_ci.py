@@ -1,5 +1,6 @@
 """Every test belongs to a stage of CI, and the thinned run still covers each scenario and each holder."""
 
+import json
 import re
 import subprocess
 from collections import Counter
@@ -18,6 +19,7 @@ from .test_install_commands import planned
 SCRIPT = (ROOT / ".ci/run").read_text()
 STAGES = dict(re.findall(r"^stage_(\w+)\(\) \{\n(.*?)^\}", SCRIPT, re.MULTILINE | re.DOTALL))
 DEFAULT_RUN = SCRIPT.partition('stages "$@"')[2]
+EACH_CHANGE = DEFAULT_RUN.partition('[ -n "$sample" ] ||')[0]
 
 
 def targets_of(stages):
@@ -45,12 +47,14 @@ def test_make_target_runs_its_whole_suite(suite):
 
 def test_full_run_and_workflow_have_every_stage():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
-    assert workflow["jobs"]["ci"]["strategy"]["matrix"]["stage"] == list(STAGES)
+    each_change, full = map(json.loads, re.findall(r"\[.*?]", workflow["jobs"]["ci"]["strategy"]["matrix"]["stage"]))
+    assert sorted(each_change) == sorted(stages_in(EACH_CHANGE))
+    assert full == [f"full {stage}" for stage in STAGES]
     assert sorted(stages_in(DEFAULT_RUN)) == sorted(STAGES)
 
 
 def test_each_change_runs_the_linters_the_holders_the_wheel_and_the_edited_tests():
-    targets = targets_of(stages_in(DEFAULT_RUN.partition('[ -n "$sample" ] ||')[0]))
+    targets = targets_of(stages_in(EACH_CHANGE))
     assert {"check", *suites.FAST, "test-long", "holders", "wheel", "compatibility"} <= targets
 
 
