@@ -1,7 +1,7 @@
 """A pytest plugin that thins out the holders' matrix in a fixed way: ``--sample``.
 
 CI passes the option unless it runs in full. Each scenario and each way to hold a lock keeps an eighth of its long
-combinations, and at least two.
+combinations, and at least two. The suite's other tests wait for the kernel's TCP timers, and are left out.
 """
 
 from __future__ import annotations
@@ -39,6 +39,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.sample:
-        long = {item.nodeid for item in items if item.nodeid.startswith(MATRIX) and suite_of(item) == "holders"}
-        dropped = long - sample(long)
+        long = {item.nodeid for item in items if suite_of(item) == "holders"}
+        dropped = long - sample(test for test in long if test.startswith(MATRIX))
         keep_only(config, items, {item for item in items if item.nodeid not in dropped})

@@ -272,6 +272,7 @@ class Blocked(HoldfastUser):
 """
 
 
+@pytest.mark.guarantee
 def test_stopped_users_leave_no_lock_or_waiter_on_any_interface(cluster, tmp_path):
     trust = ssl.create_default_context(cafile=cluster.authority)
     with connect(cluster.url, cluster.api_key, tls=trust) as client, client.lock("left/foreign"):

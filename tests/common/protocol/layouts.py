@@ -49,6 +49,7 @@ LISTED = {
     "holdfast_shard.machine.base": ".*_VERSION",
     "holdfast_shard.machine.handlers.inspection": "GRANT_KIND_NAMES",
     "holdfast_shard.machine.meta": "SNAPSHOT_VERSION.*",
+    "holdfast_shard.machine.meta_state.share_rules": "HELD SESSIONS",
     "holdfast_shard.machine.records": "LAPSED",
     "holdfast_shard.machine.snapshots.format": """
         VERSION.* GLOBALS CLIENTS LOCKS SESSIONS HISTORY REQUEST_IDS UNFREED MOVES

@@ -41,7 +41,7 @@ KINDS = [
 STREAMS = [way for way in KINDS if way.has(Trait.ROUTER_RENEWS)]
 PROGRAMS = sorted({"haproxy", "nginx", "sysctl", *(program for way in KINDS for program in way.needs)})
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400), needs(*PROGRAMS, network.missing), pytest.mark.suite("slow")]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400), needs(*PROGRAMS, network.missing)]
 each_proxy = pytest.mark.parametrize("route", CLIENT_TIMEOUT_S)
 
 
