@@ -10,6 +10,11 @@ export function askFor({ title, text, fields = [], action, danger = false, send 
   return new Promise((resolve) => {
     let given = null;
     let sending = null;
+    // The browser sends the close event only with its next frame, and a secret must not stay in the page until then.
+    const close = () => {
+      dialog.close();
+      dialog.remove();
+    };
     const submit = async (event) => {
       event.preventDefault();
       if (sending) return;
@@ -17,7 +22,7 @@ export function askFor({ title, text, fields = [], action, danger = false, send 
       try {
         sending = Promise.resolve(send(Object.fromEntries(new FormData(event.target))));
         given = await sending;
-        dialog.close();
+        close();
       } catch (error) {
         if (!(error instanceof Problem)) throw error;
         dialog.querySelector(".buttons").before(h("p", { class: "problem", role: "alert" }, error.message));
@@ -43,7 +48,7 @@ export function askFor({ title, text, fields = [], action, danger = false, send 
         h(
           "p",
           { class: "buttons" },
-          h("button", { type: "button", onclick: () => dialog.close() }, action ? "Cancel" : "Close"),
+          h("button", { type: "button", onclick: close }, action ? "Cancel" : "Close"),
           action && h("button", { class: danger ? "primary danger" : "primary" }, action),
         ),
       ),
