@@ -16,7 +16,7 @@ SOURCE = '''
 from .helpers import start
 
 pytestmark = pytest.mark.usefixtures("by_mark")
-PAGE = Path(__file__).parents[2] / "docs" / "sdk.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "sdk.md"
 LIMIT: int = 1
 CASES = [2]
 CASES.append(3)
@@ -49,7 +49,12 @@ class TestGroup:
     def test_second(self): assert 13
 '''
 FIXTURES = "@pytest.fixture\ndef client(service): return 14"
-RELEASED = {FILE: SOURCE, "tests/sdk/conftest.py": FIXTURES, "docs/sdk.md": "example", "docs/cli.md": "other"}
+RELEASED = {
+    FILE: SOURCE,
+    "tests/sdk/conftest.py": FIXTURES,
+    "docs/guide/sdk.md": "example",
+    "docs/guide/cli.md": "other",
+}
 METHODS = {"TestGroup::test_first", "TestGroup::test_second"}
 ALL = {"test_function", "test_page", *METHODS}
 
@@ -148,14 +153,14 @@ def test_copy_outside_the_public_tests_does_not_stand_in(folder, expected):
     assert edited(newer, released={FILE: source}, runs=partial(must_pass, set())) == expected
 
 
-@pytest.mark.parametrize(("page", "expected"), [("docs/sdk.md", {"test_page"}), ("docs/cli.md", set())])
+@pytest.mark.parametrize(("page", "expected"), [("docs/guide/sdk.md", {"test_page"}), ("docs/guide/cli.md", set())])
 def test_changed_page_selects_the_tests_that_name_it(page, expected):
     assert edited(RELEASED | {page: "changed"}) == expected
 
 
 def test_changed_page_selects_the_tests_whose_helper_names_it():
-    released = RELEASED | {"tests/sdk/helpers.py": 'PAGE = "docs/cli.md"'}
-    assert edited(released | {"docs/cli.md": "changed"}, released=released) == {"test_function"}
+    released = RELEASED | {"tests/sdk/helpers.py": 'PAGE = "docs/guide/cli.md"'}
+    assert edited(released | {"docs/guide/cli.md": "changed"}, released=released) == {"test_function"}
 
 
 def test_imported_test_is_compared_with_its_definition():
