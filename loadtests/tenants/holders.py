@@ -35,6 +35,7 @@ class FrameClient:
         self._groups: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._group = self._client = self._sent = 0
+        self._clients: dict[int, int] = {}
 
     async def open(self, address: tuple[str, int], key: str) -> None:
         loop = asyncio.get_running_loop()
@@ -47,7 +48,9 @@ class FrameClient:
     async def acquire(self, name: str) -> Grant:
         slot = slot_of(self._tenant, name)
         self._group = int.from_bytes(self._groups.result()[2 * slot : 2 * slot + 2], "little")
-        self._client = (await self._request(Kind.REGISTER, "")).tokens[0]
+        self._client = self._clients.get(self._group, 0)
+        if not self._client:
+            self._client = self._clients[self._group] = (await self._request(Kind.REGISTER, "")).tokens[0]
         until_s = time.monotonic() + TTL_MS / 1000
         return Grant(name, (await self._request(Kind.ACQUIRE, name)).tokens[0], "", until_s)
 
@@ -56,6 +59,10 @@ class FrameClient:
 
     async def release(self, name: str, token: int, lock_id: str) -> None:
         await self._request(Kind.RELEASE, name, token)
+
+    async def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
 
     async def _request(self, kind: Kind, name: str, token: int = 0) -> Answers:
         assert self._connection is not None
@@ -75,6 +82,8 @@ class FrameClient:
         assert body is not None
         if kind == Msg.TABLE and not self._groups.done():
             self._groups.set_result(decode_table(body).groups)
+        elif self._response.cancelled():
+            pass  # The holder has ended.
         elif kind == Msg.ANSWERS:
             self._response.set_result(body)
         elif kind == Msg.REFUSED:

@@ -137,6 +137,8 @@ class Msg(enum.IntEnum):
     """Node to a node that supports level 8: ``list[int]``, the tenants for whose growth the sender has no memory."""
     REBALANCE = 51
     """Router to an SDK whose HELLO has ``rebalances``, with an empty body: another router has started or returned."""
+    BUSY = 52
+    """Node to router, with an empty body: the node is short of CPU time. Routers of earlier releases ignore it."""
 
 
 # The values are sent between releases. Never change one.

@@ -174,6 +174,8 @@ class RouterStatus(msgspec.Struct):
     """The router's mean CPU use in the last five minutes, or None if it has started since or does not report it."""
     recent_cpu_cores: float | None = None
     """The router's mean CPU use in the last ten seconds, or None if it has started since or does not report it."""
+    overloaded: list[str] = []
+    """The servers for whose lack of CPU time the router has rejected work in the last minute: "router" and "node"."""
 
 
 class ClusterStatus(msgspec.Struct):

@@ -138,6 +138,7 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
     slow = {node for finding in slow_disks.values() for node in finding.nodes}
     if any(2 * len(slow.intersection(each.voters)) > len(each.voters) > 1 for each in replicas.values()):
         yield Finding("disk", "most disks of a group are slow, so restart no node: holders could lose their locks")
+    yield from _find_overloads(cluster)
     yield from find_cpu_shortage(cluster)
     yield from (Finding("zone", text) for text in cluster.zone_warnings)
     yield from _server_warnings("the router", cluster.router)
@@ -185,6 +186,17 @@ def _describe_memory(memory: MemoryStatus) -> str:
         others = memory.paused - len(memory.largest)
         text += f"; paused: {', '.join(list(memory.largest)[: memory.paused])}{f' and {others} more' * (others > 0)}"
     return text
+
+
+def _find_overloads(cluster: ClusterStatus) -> Iterator[Finding]:
+    for router in cluster.routers:
+        for server in router.overloaded:
+            cause = "it is" if server == "router" else "nodes are"
+            text = (
+                f"router {router.name} rejects new work because {cause} short of CPU time, so add {server}s "
+                "(the setting processes, or further machines): see the runbook HoldfastOverloaded"
+            )
+            yield Finding("cpu", text, router=router.name if server == "router" else "")
 
 
 def find_cpu_shortage(cluster: ClusterStatus) -> Iterator[Finding]:

@@ -10,17 +10,20 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Final
 
-from holdfast_common.protocol.errors import Code
+from holdfast_common.protocol.errors import Code, Overloaded
 from holdfast_common.protocol.frames import Event, EventKind
 from holdfast_common.protocol.messages import META_GROUP, GroupRole, Refusal
 from holdfast_common.protocol.stream import Connection, turn_end
 
+from ..overload import Overload
 from .group import GroupDispatch
 from .records import Outcome, PendingBatch
 
 EXPIRE_EVERY_S = 0.02
 UNSERVED_S = 0.7
 """The silence after which SDKs learn that a group does not respond. They ping after waiting for one second."""
+BUSY_S: Final = 3.0
+"""The time for which a node counts as short of CPU time after it has reported that."""
 
 _LOST: Final = int(EventKind.LOST)
 
@@ -66,6 +69,11 @@ class Groups:
         self._stalled: set[GroupDispatch] = set()
         self.has_stalled = False
         """Whether any shard group is stalled. The value may be ``EXPIRE_EVERY_S`` old."""
+        self._busy_until: dict[int, float] = {}
+        """The time until which each node counts as short of CPU time."""
+        self.has_busy_leader = False
+        """Whether any node may be short of CPU time, so that :meth:`admit` must see new work."""
+        self.overload = Overload("a node", self._count_unanswered)
 
     def start(self, nodes: Mapping[int, Connection], deliver: Deliver) -> None:
         """Set the open connections by node, and the function ``deliver(group, outcome)`` that responds to callers."""
@@ -114,6 +122,23 @@ class Groups:
         return [self._roles[group] for group in with_leader]
 
     # From callers.
+
+    def admit(self, groups: Iterable[int], tenant: int, operations: int) -> Overloaded | None:
+        """Return the error for new work that would wait too long for a leader that is short of CPU time, or None.
+
+        A slow disk delays responses too, but rejecting work would not help, so the leader must have reported it.
+        """
+        now, waited_s = self._loop.time(), 0.0
+        for group in groups:
+            dispatch = self.of_locks.get(group)
+            if dispatch is not None and now < self._busy_until.get(dispatch.leader, now):
+                waited_s = max(waited_s, dispatch.queueing_s(now))
+        self.has_busy_leader = now < max(self._busy_until.values(), default=now)
+        return self.overload.admit(tenant, operations, waited_s, now)
+
+    def _count_unanswered(self) -> int:
+        queues = [queue for dispatch in self._busy_dispatches for queue in dispatch.send_queues.values()]
+        return sum(queue.operations + queue.limit.in_flight for queue in queues)
 
     def submit(self, group: int, batch: PendingBatch, *, looked: bool = False) -> None:
         """Queue a batch for a group. See :meth:`GroupDispatch.submit`."""
@@ -177,9 +202,14 @@ class Groups:
     def on_disconnect(self, node: int) -> None:
         """Requeue the batches that were in flight to a disconnected node. Call :meth:`wake` afterwards."""
         self._reported_roles.pop(node, None)
+        self._busy_until.pop(node, None)
         for dispatch in self._dispatches.values():
             dispatch.on_disconnect(node)
             self.leaders[dispatch.group] = dispatch.leader
+
+    def on_busy(self, node: int) -> None:
+        """Handle a node's report that it is short of CPU time."""
+        self._busy_until[node], self.has_busy_leader = self._loop.time() + BUSY_S, True
 
     def on_times(self, group: int, request_id: int, body: bytes) -> None:
         """Pass the leader's timings of a traced group request to that group's dispatcher."""

@@ -120,6 +120,8 @@ class NodeConnections:
         """The WELCOME that each node sent when it last connected."""
         self.on_last_report: Callable[[bytes], None] = lambda _: None
         """The receiver of the reports that a stopping node sends to the history."""
+        self.on_busy: Callable[[int], None] = lambda _: None
+        """The receiver of the nodes that report a shortage of CPU time."""
         self._pending_responses: dict[tuple[Connection, int], asyncio.Future[bytes]] = {}
         self._next_request = 0
         self._is_closed = False
@@ -337,6 +339,8 @@ class NodeConnections:
             self._on_watched(node, request_id, body)
         elif kind == Msg.PONG:
             self._links[node].liveness.record_progress(connection.received_bytes)
+        elif kind == Msg.BUSY:
+            self.on_busy(node)
         elif kind == Msg.ROLES:
             self._on_roles(node, decode_roles(body))
         elif kind == Msg.META:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from random import getrandbits
@@ -27,11 +28,14 @@ METADATA_PER_COST: Final = 4
 SMALL_BYTES_MAX: Final = 16 << 10
 """The largest message that counts as a part of its call's memory."""
 
+Reject = Callable[[float], Overloaded | None]
+"""A function that returns the error for a call that has waited for so many seconds, or None."""
+
 
 class Exchange:
     """The messages and the status of one call. ``lane`` is the lane in which the call waits for its start."""
 
-    __slots__ = ("_first_lane", "_lane", "_large_bytes", "_owner", "_request_ids", "_turns", "call")
+    __slots__ = ("_first_lane", "_lane", "_large_bytes", "_owner", "_request_ids", "_turns", "call", "waited_s")
 
     def __init__(self, call: Call, turns: Turns, owner: Owner, lane: Lane) -> None:
         self.call = call
@@ -42,22 +46,44 @@ class Exchange:
         self._request_ids: Metadata = ()
         self._large_bytes = 0
         """The size of the latest message if it is large. The limit on calls bounds small ones."""
+        self.waited_s = 0.0
+        """The time for which the call has waited for its start."""
 
-    def start(self, serve: Callable[[], Awaitable[None]], *, definite: bool = True) -> bool:
-        """Run ``serve`` in a turn. If too much of the owner's work is waiting, reject the call and return False."""
+    def start(
+        self, serve: Callable[[], Awaitable[None]], *, definite: bool = True, reject: Reject | None = None
+    ) -> bool:
+        """Run ``serve`` in a turn. If too much of the owner's work is waiting, reject the call and return False.
+
+        If the call has to wait, ``reject`` decides afterwards whether it still runs.
+        """
         call = self.call
         cost = REQUEST_COST + len(call.metadata) // METADATA_PER_COST
         if self._turns.try_spend(self._owner, cost):
             call.start(serve)
             return True
         size = CALL_BYTES + sum(METADATUM_BYTES + len(name) + len(value) for name, value in call.metadata)
+        on_turn = partial(self._on_turn, serve, definite, reject, asyncio.get_running_loop().time())
         try:
-            self._turns.defer(self._owner, cost, partial(call.start, serve), self._first_lane, size)
+            self._turns.defer(self._owner, cost, on_turn, self._first_lane, size)
         except Overloaded as error:
-            status, details, trailers = _overload_status(str(error), error.retry_after_ms, definite)
-            call.end(status, details, (*trailers, *self.request_ids()))
+            self._end_unread(error, definite)
             return False
         return True
+
+    def _on_turn(
+        self, serve: Callable[[], Awaitable[None]], definite: bool, reject: Reject | None, deferred_at: float
+    ) -> None:
+        self.waited_s = asyncio.get_running_loop().time() - deferred_at
+        if reject is not None and (error := reject(self.waited_s)) is not None:
+            self._end_unread(error, definite)
+        elif reject is not None and self.call.is_overdue():
+            self.end(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before the call could start")
+        else:
+            self.call.start(serve)
+
+    def _end_unread(self, error: Overloaded, definite: bool) -> None:
+        status, details, trailers = _overload_status(str(error), error.retry_after_ms, definite)
+        self.call.end(status, details, (*trailers, *self.request_ids()))
 
     def take_turn(self, cost: int) -> Awaitable[None]:
         """Wait for a turn to work on the latest message. Raises ``Overloaded`` if too many large ones are waiting."""
@@ -120,7 +146,7 @@ def api_key_of(call: Call) -> str:
     return values[0][len(BEARER) :].strip()
 
 
-@lru_cache(8)
+@lru_cache(256)
 def _overload_status(text: str, retry_after_ms: int, definite: bool) -> tuple[grpc.StatusCode, str, Metadata]:
-    """Return the status of a call that cannot wait. It is sent outside any turn, so it is encoded only once."""
+    """Return the status of a call that is rejected unread. That must be cheap, so it is encoded only once."""
     return encode_error(Overloaded(text, retry_after_ms), definite=definite)

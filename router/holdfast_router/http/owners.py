@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from starlette.requests import empty_receive
-from starlette.types import Scope
+from starlette.types import Message, Scope
 
-from holdfast.errors import HoldfastError
+from holdfast.errors import HoldfastError, Overloaded
 from holdfast_common.servers._proxies import TrustedProxies
 from holdfast_common.servers.connections import origin_of
 
 from ..operations import Caller
+from ..overload import WAIT_S_MAX
 from ..turns import Lane, Owner
-from .endpoints import ENDPOINTS
+from . import responses
+from .endpoints import ADMINISTER, ENDPOINTS
 from .head import Request, api_key_of
+from .problem_details import may_be_retry
 from .request import client_address
 
 _PRIORITY_PATHS: Final = re.compile(
@@ -28,14 +32,19 @@ _PRIORITY_PATHS: Final = re.compile(
 
 
 class RequestOwners:
-    """``tenant_of_key`` returns the tenant of an API key, and ``signed_in`` the caller that a console cookie names."""
+    """``tenant_of_key`` returns the tenant of an API key, and ``signed_in`` the caller that a console cookie names.
+
+    ``reject`` returns the error for a tenant's new work that has waited for so many seconds, or None.
+    """
 
     def __init__(
         self,
         tenant_of_key: Callable[[str], int | None],
         signed_in: Callable[[Request], Caller],
         proxies: TrustedProxies,
+        reject: Callable[[int, float], Overloaded | None],
     ) -> None:
+        self._reject = reject
         self._tenant_of_key = tenant_of_key
         self._signed_in = signed_in
         self._proxies = proxies
@@ -54,3 +63,17 @@ class RequestOwners:
 
     def lane_of(self, scope: Scope) -> Lane:
         return Lane.PRIORITY if _PRIORITY_PATHS.fullmatch(f"{scope['method']} {scope['path']}") else Lane.NEW
+
+    def rejection(self, scope: Scope, tenant: int, waited_s: float) -> Message | None:
+        path, headers = scope["path"], scope["headers"]
+        if waited_s < WAIT_S_MAX or not path.startswith("/v1/") or path == ADMINISTER.path:
+            return None
+        if any(name == b"origin" for name, _ in headers):  # Only the application adds the headers of CORS.
+            return None
+        error = self._reject(tenant, waited_s)
+        return None if error is None else _rejection(str(error), error.retry_after_ms, not may_be_retry(headers))
+
+
+@lru_cache(256)
+def _rejection(text: str, retry_after_ms: int, definite: bool) -> Message:
+    return responses.from_error(Overloaded(text, retry_after_ms), definite=definite).message()

@@ -66,7 +66,7 @@ class HttpServer:
         self._limit = limit or ConnectionLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._connections: set[HttpConnection] = set()
         self._log_throttle = LogThrottle()
-        owners = RequestOwners(tenant_of_key, console.caller, proxies)
+        owners = RequestOwners(tenant_of_key, console.caller, proxies, operations.reject_unread)
         self._acceptor = Acceptor(
             partial(HttpConnection, self._application.asgi, self._limit, self._connections, owners=owners),
             tls=(lambda: tls.server_context) if tls is not None else None,

@@ -73,6 +73,7 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
     caller = SimpleNamespace(
         principal=SimpleNamespace(tenant=2),
         pool=0,
+        input=None,
         is_router=False,
         serves_keys=False,
         asked=lambda: None,

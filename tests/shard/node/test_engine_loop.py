@@ -188,3 +188,19 @@ async def test_rows_of_a_deleted_replica_are_freed_without_the_garbage_collector
         assert tenants() > before
         driver.engine.remove_replica(2)
         await until(lambda: tenants() == before)
+
+
+@pytest.mark.parametrize(
+    ("lags_s", "sync_s", "reports"), [([0.2] * 3, 0.001, 2), ([2.0, 0.0, 0.0], 0.001, 0), ([0.2] * 3, 0.2, 0)]
+)
+async def test_node_reports_repeated_lags_that_its_disk_does_not_explain(driver, lags_s, sync_s, reports):
+    engine, reported = driver.engine, []
+    engine.on_busy = lambda: reported.append(driver.now)
+    for lag_s in lags_s:
+        engine.recent_syncs.append(sync_s)
+        engine._timer.cancel()
+        engine._timer_at = driver.now
+        driver.now += lag_s
+        engine._on_timer()
+        await driver.write()
+    assert len(reported) == reports
