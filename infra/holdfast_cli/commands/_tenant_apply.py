@@ -79,7 +79,7 @@ def apply(
     source = "standard input" if file == "-" else file
     tenant_file = TenantFile(_read(file, source))
     try:
-        changes = ask(lambda admin: _plan(admin, tenant_file, dry_run=dry_run))
+        changes, rates = ask(lambda admin: _plan(admin, tenant_file, dry_run=dry_run))
     finally:  # The file's own errors are also of use if the cluster cannot be reached.
         for error in tenant_file.errors:
             note(printable(f"{source}: {error}"))
@@ -104,7 +104,17 @@ def apply(
         if counts["create"]:
             note("to give a new tenant an API key, run 'holdfast key create NAME --tenant ID'")
             note(_FIRST_KEY_NOTE)
+    note_sum_of_rates(rates)
     return Exit.OK
+
+
+def note_sum_of_rates(rates: list[int]) -> None:
+    """Tell a person at a terminal how much the tenants may send together. A script may treat any note as an error."""
+    if sys.stderr is not None and sys.stderr.isatty():
+        note(
+            f"{pluralize(len(rates), 'tenant')} may send {sum(rates):,} operations a second in all. "
+            "Routers reject what exceeds the cluster's capacity: see docs/operations/capacity.md#rates-and-capacity"
+        )
 
 
 def _read(file: str, source: str) -> dict[str, Any]:
@@ -121,8 +131,11 @@ def _read(file: str, source: str) -> dict[str, Any]:
 # Planning.
 
 
-async def _plan(admin: Admin, tenant_file: TenantFile, *, dry_run: bool) -> list[Change]:
-    """Return the changes in the order of the file, and add the errors that depend on the cluster to the file's."""
+async def _plan(admin: Admin, tenant_file: TenantFile, *, dry_run: bool) -> tuple[list[Change], list[int]]:
+    """Return the changes in the order of the file, and the rates of all tenants after them.
+
+    Add the errors that depend on the cluster to the file's.
+    """
     await _check_key(admin, dry_run=dry_run)
     tenants = {each.id: each async for each in admin.tenants()}
     entries = tenant_file.entries.values()
@@ -151,7 +164,9 @@ async def _plan(admin: Admin, tenant_file: TenantFile, *, dry_run: bool) -> list
             "remove entries, or delete tenants that are not used"
         )
     await _check_old_levels(admin, tenant_file, changes)
-    return changes
+    rates = {name: each.quotas["rate"] for name, each in tenants.items()}
+    rates |= {each.id: each.after["rate"] for each in changes if "rate" in each.after}
+    return changes, list(rates.values())
 
 
 async def _check_key(admin: Admin, *, dry_run: bool) -> None:

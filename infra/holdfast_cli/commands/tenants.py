@@ -21,7 +21,7 @@ from holdfast_common.protocol.redact import quoted
 from holdfast_common.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast_common.protocol.text.values import clean_input, parse_int
 
-from ._tenant_apply import apply
+from ._tenant_apply import apply, note_sum_of_rates
 from ._tenant_file import quota_name
 from .admin import Tenant, TenantArgument, ask, fetch_all
 from .recover import recover
@@ -99,6 +99,7 @@ def list_tenants(as_json: Json = False) -> int:
             for each in tenants
         ]
         print_rows(("tenant", "state", "plan", "weight", "keys", *pool, "name"), rows)
+        note_sum_of_rates([each.quotas["rate"] for each in tenants])
     return Exit.OK
 
 

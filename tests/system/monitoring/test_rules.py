@@ -183,6 +183,7 @@ CASES = [
             f'process_cpu_seconds_total{{{NODE},instance="node"}}': counter(12, 30),
         },
     ),
+    ("Overloaded", 60, 120, {'holdfast_overload_rejections_total{server="router"}': counter(0, 1)}),
     ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
     ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),
     ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),

@@ -49,10 +49,11 @@ def test_alert_fires_for_router_that_is_short_of_cpu(cluster: WatchedCluster) ->
         patch.setattr(cluster.router, "arguments", arguments)
         patch.chdir(ROOT)
         cluster.restart_router()
-    with cluster.expecting("HoldfastRouterShortOfCpu"):
+    with cluster.expecting("HoldfastRouterShortOfCpu", "HoldfastOverloaded"):
         switch.touch()
         cluster.fires("HoldfastRouterShortOfCpu")
-        cluster.status_says(0, "is short of CPU", "so add routers")
+        cluster.fires("HoldfastOverloaded", server="router")
+        cluster.status_says(0, "is short of CPU", "so add routers", "rejects new work because it is short of CPU time")
         switch.unlink()
 
 
