@@ -90,6 +90,11 @@ ON_REQUEST = {
     "machines": Benchmark(6, "loadtests.scale machines --tls"),
     "memory": Benchmark(27, "loadtests.scale tenants --rounds 4 --seconds 4 --repetitions 5"),
     "floods": Benchmark(30, "loadtests.floods --repetitions 5"),
+    "overload": Benchmark(
+        16,
+        "loadtests.tenants.overload --interfaces sdk http grpc redis --times 2 3 5 --tenants 20 --lines 100 --size 1 "
+        "--groups 15 --clients obeying --rounds 1 --peak-seconds 4 --pin",
+    ),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
 }

@@ -1,4 +1,4 @@
-"""A load generator for HTTP, gRPC or the SDK. It counts results as `frame_line` does, with one lock per cycle."""
+"""A load generator for any client. It counts results as `frame_line` does, with one lock per cycle."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import asyncio
 import random
 import secrets
 import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from holdfast.locust._results import LockClient, RequestFailed
 
@@ -13,13 +15,23 @@ from .frame_line import JITTER, Tally
 
 UNDER_WAY_MAX = 256
 """The most cycles that one line runs at once. Further cycles are counted as rejected with the code "not sent"."""
+GIVE_UP_S = 5.0
+"""The time after which a caller hangs up on a request."""
+
+T = TypeVar("T")
 
 
 class ClientLine:
-    """A load generator for one client. It runs each cycle in its own task, and counts the results in ``tally``."""
+    """A load generator for one client. It runs each cycle in its own task, and counts the results in ``tally``.
 
-    def __init__(self, client: LockClient, timeout_s: float) -> None:
+    With ``on_end``, it is a single caller: it skips the cycles that are due while it waits, and reports each end.
+    """
+
+    def __init__(
+        self, client: LockClient, timeout_s: float, on_end: Callable[[ClientLine], None] | None = None
+    ) -> None:
         self._client = client
+        self._on_end = on_end
         self.tally = Tally()
         self.obeys = True
         self._blocked_until = 0.0
@@ -29,11 +41,15 @@ class ClientLine:
         self._cycles: set[asyncio.Task[None]] = set()
         self._failure: BaseException | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._cycles
+
     def begin(self, due: float) -> None:
         """Start a cycle that was due at ``due``. If an earlier cycle failed unexpectedly, raise its exception."""
         if self._failure is not None:
             raise self._failure
-        if time.perf_counter() < self._blocked_until:
+        if (self.obeys and time.perf_counter() < self._blocked_until) or (self._on_end and self._cycles):
             return
         self._begun += 1
         self.tally.begun += 1
@@ -46,15 +62,19 @@ class ClientLine:
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._cycles.discard(task)
+        if task.cancelled():
+            return
         self._failure = self._failure or task.exception()
+        if self._on_end is not None and self._failure is None:
+            self._on_end(self)
 
     async def _cycle(self, name: str, due: float, tally: Tally) -> None:
         rejections = tally.refused
         try:
-            grant = await self._client.acquire(name)
+            grant = await _request(self._client.acquire(name), tally)
             tally.took_s.append(time.perf_counter() - due)
             rejections = tally.releases_refused
-            await self._client.release(grant.name, grant.token, grant.lock_id)
+            await _request(self._client.release(grant.name, grant.token, grant.lock_id), tally)
         except RequestFailed as error:
             _count(rejections, error.code)
             tally.retry_after_ms.append(error.retry_after_ms)
@@ -66,6 +86,17 @@ class ClientLine:
             tally.done += 1
             tally.late += now - due > 2 * self._timeout_s
             tally.finished_at.append(now)
+
+
+async def _request(request: Awaitable[T], tally: Tally) -> T:
+    sent_at = time.perf_counter()
+    try:
+        async with asyncio.timeout(GIVE_UP_S):
+            return await request
+    except OSError as error:
+        raise RequestFailed(type(error).__name__) from None
+    finally:
+        tally.count_request(sent_at)
 
 
 def _count(counts: dict[str, int], code: str) -> None:

@@ -10,6 +10,7 @@ import asyncio
 import random
 import secrets
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -25,6 +26,8 @@ from holdfast_common.protocol.stream import Connection
 TTL_MS = 10_000
 JITTER = 0.25
 """The largest random extra wait after a rejection, as a fraction of Retry-After."""
+PROMPT_S = 2.0
+"""The time within which a response, even a rejection, counts as prompt."""
 
 
 @dataclass
@@ -42,6 +45,13 @@ class Tally:
     took_s: list[float] = field(default_factory=list)
     """The latency of each successful acquire, measured from the time at which it was due."""
     finished_at: list[float] = field(default_factory=list)
+    requests: int = 0
+    slow_requests: int = 0
+    """The number of requests that have ended, and of those that took longer than ``PROMPT_S``."""
+
+    def count_request(self, sent_at: float) -> None:
+        self.requests += 1
+        self.slow_requests += time.perf_counter() - sent_at > PROMPT_S
 
 
 @dataclass(slots=True)
@@ -49,7 +59,7 @@ class _Cycle:
     group: int
     names: list[str]
     due: float
-    first_seq: int = 0
+    sent_at: float = 0.0
     releases: bool = False
 
 
@@ -59,7 +69,7 @@ class FrameLine:
     def __init__(self, number: int, size: int, timeout_s: float, on_end: Callable[[FrameLine], None]) -> None:
         self.tally = Tally()
         self.obeys = True
-        self.blocked_until: dict[int, float] = {}
+        self._blocked_until: dict[int, float] = {}
         """For each group, the time until which Retry-After forbids new cycles."""
         self._number = number
         self._size = size
@@ -67,6 +77,8 @@ class FrameLine:
         self._on_end = on_end
         self._requests: dict[int, _Cycle] = {}
         self._last_request = 0
+        self._sent: dict[int, deque[tuple[int, int]]] = defaultdict(deque)
+        """The id and the first sequence number of each group's requests, from the oldest that may have no response."""
         self._clients: dict[int, int] = {}
         self._seqs: dict[int, int] = {}
         self._tags: dict[int, str] = {}
@@ -90,6 +102,10 @@ class FrameLine:
             self._connection.close()
 
     @property
+    def is_idle(self) -> bool:
+        return not self._requests
+
+    @property
     def groups(self) -> list[int]:
         return list(self._clients)
 
@@ -97,7 +113,7 @@ class FrameLine:
         """Start a cycle in the next group, unless that group's Retry-After has not passed yet."""
         group = self.groups[self._begun % len(self._clients)]
         self._begun += 1
-        if time.perf_counter() < self.blocked_until.get(group, 0.0):
+        if self.obeys and time.perf_counter() < self._blocked_until.get(group, 0.0):
             return
         self.tally.begun += 1
         first = self._begun * self._size
@@ -108,8 +124,11 @@ class FrameLine:
         group, count = cycle.group, len(tokens)
         first = self._seqs[group]
         self._seqs[group] = first + count
-        cycle.first_seq = first
-        floor = min((each.first_seq for each in self._requests.values() if each.group == group), default=first)
+        sent = self._sent[group]
+        while sent and sent[0][0] not in self._requests:
+            sent.popleft()
+        sent.append((self._last_request + 1, first))
+        floor, cycle.sent_at = sent[0][1], time.perf_counter()
         zeros = [0] * count
         ttls = [TTL_MS if kind == Kind.ACQUIRE else 0] * count
         seqs = list(range(first, first + count))
@@ -170,6 +189,7 @@ class FrameLine:
                 self._ready.set()
             return
         now = time.perf_counter()
+        self.tally.count_request(cycle.sent_at)
         if cycle.releases:
             tally = self.tally
             tally.done += 1
@@ -184,6 +204,7 @@ class FrameLine:
         self._send(cycle, Kind.RELEASE, answers.tokens)
 
     def _refused(self, cycle: _Cycle, code: int, retry_after_ms: int) -> None:
+        self.tally.count_request(cycle.sent_at)
         counts = self.tally.releases_refused if cycle.releases else self.tally.refused
         name = Code(code).name
         counts[name] = counts.get(name, 0) + 1
@@ -191,8 +212,8 @@ class FrameLine:
             self.tally.retry_after_ms.append(retry_after_ms)
         if self.obeys:
             wait_s = retry_after_ms / 1000 * (1 + random.random() * JITTER)
-            before = self.blocked_until.get(cycle.group, 0.0)
-            self.blocked_until[cycle.group] = max(before, time.perf_counter() + wait_s)
+            before = self._blocked_until.get(cycle.group, 0.0)
+            self._blocked_until[cycle.group] = max(before, time.perf_counter() + wait_s)
         self._on_end(self)
 
     def _on_closed(self, connection: Connection, error: Exception | None) -> None:

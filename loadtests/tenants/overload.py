@@ -1,9 +1,12 @@
-"""Offer a cluster three times its peak load, from clients that ignore Retry-After and from clients that obey it.
+"""Offer a cluster several times its peak load, and measure what it still serves.
 
-Run ``python -m loadtests.tenants.overload [--seconds 60]``. The command prints one JSON object with the medians of
-several rounds. Goodput counts the cycles that complete within the caller's timeout, where a cycle is a batch of
-acquires and their releases. CPU time covers the router and the nodes. Each overload is compared with the mean of the
-peaks measured before and after it. A table of the main results goes to standard error.
+Run ``python -m loadtests.tenants.overload``. By default, one tenant sends batches over the SDK's protocol, from clients
+that ignore Retry-After and from clients that obey it. The command prints a JSON object for each interface and load,
+with the medians of several rounds, and a table to standard error.
+
+Goodput counts the cycles that complete within the caller's timeout, where a cycle is a batch of acquires and their
+releases. CPU time covers the routers and the nodes. Each overload is compared with the mean of the peaks before and
+after it. Meanwhile, each tenant renews a lock, and a quiet tenant makes ten cycles a second.
 """
 
 from __future__ import annotations
@@ -11,29 +14,50 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
+import resource
 import statistics
 import sys
 import time
+from collections.abc import Awaitable
+from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import product
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import psutil
 import uvloop
 from rich.table import Table
 
-from holdfast.cluster import LocalCluster
-from loadtests.harness.cpu import CpuMeter, with_children
+import holdfast.admin
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.locust import _grpc
+from holdfast.locust._http import HttpClient
+from holdfast_common.protocol.text.addresses import split_address
+from loadtests.harness.cpu import CpuMeter, pinned, with_children
+from loadtests.harness.routers import Router, routers_of
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, numbers, show, table_of
 
+from .client_line import GIVE_UP_S, ClientLine
 from .frame_line import FrameLine, Tally
+from .holders import FrameClient, Holder
+from .redis_client import RedisClient
 
-TIMEOUT_S = 1.0
+INTERFACES = {"sdk": "SDK protocol", "http": "HTTP", "grpc": "gRPC", "redis": "Redis protocol"}
+CALLERS_PER_CHANNEL = 50
+"""The number of gRPC callers that share a connection."""
+QUIET_RATE = 10
+SLOW_NICE = 10
+"""The priority of slow nodes, with which each gets a tenth of a busy router's CPU time."""
 TICK_S = 0.005
 POLL_S = 0.5
 NORMAL_LOAD = 0.5
 """The load before and after an overload, as a fraction of the peak."""
+
+Line = FrameLine | ClientLine
 
 
 @dataclass
@@ -42,14 +66,17 @@ class Phase:
     tally: Tally
     cpu_s: float
     rss_mib_max: dict[str, float]
+    good_cycles: int
+    """The number of cycles that have completed in time and before the end of the phase."""
+    load_cores: float
 
     @property
     def goodput(self) -> float:
-        return (self.tally.done - self.tally.late) / self.seconds
+        return self.good_cycles / self.seconds
 
     @property
     def per_cpu(self) -> float:
-        return (self.tally.done - self.tally.late) / self.cpu_s
+        return self.good_cycles / self.cpu_s
 
     def figures(self) -> dict[str, object]:
         tally = self.tally
@@ -59,10 +86,12 @@ class Phase:
             "offered_per_s": round(tally.begun / self.seconds),
             "acquire_p50_ms": quantile_ms(tally.took_s, 0.5),
             "acquire_p99_ms": quantile_ms(tally.took_s, 0.99),
+            "prompt": round(1 - tally.slow_requests / max(tally.requests, 1), 3),
             "refused": tally.refused,
             "releases_refused": tally.releases_refused,
             "retry_after_ms_p50": statistics.median(tally.retry_after_ms) if tally.retry_after_ms else None,
             "rss_mib_max": self.rss_mib_max,
+            "load_cores": round(self.load_cores, 2),
         }
 
 
@@ -71,69 +100,134 @@ def quantile_ms(times_s: list[float], part: float) -> float | None:
 
 
 class Load:
-    """The load from all connections. Each phase of the test has its own tally."""
+    """The load on one interface. Each phase of the test has its own tally."""
 
-    def __init__(self, cluster: LocalCluster, lines: int, size: int) -> None:
-        self._processes = {name: psutil.Process(pid) for name, pid in cluster.pids.items()}
+    def __init__(self, cluster: LocalCluster, routers: list[Router], interface: str) -> None:
+        self._cluster, self._routers, self._interface = cluster, routers, interface
+        self._processes = {name: psutil.Process(pid) for name, pid in server_pids(cluster, routers).items()}
         self._closed_loop = False
-        self.lines = [FrameLine(number, size, TIMEOUT_S, self._ended) for number in range(lines)]
+        self._clients: list[Any] = []
+        self.lines: list[Line] = []
+        self.quiet_lines: list[Line] = []
+        self.holders: list[Holder] = []
 
-    async def open(self, cluster: LocalCluster) -> None:
-        for line in self.lines:
-            await line.open(cluster.address, cluster.api_key)
-            line.place(1)
+    async def open(self, tenants: list[tuple[int, str]], options: argparse.Namespace) -> None:
+        """Connect the callers of these tenants, given by number and key. The first is the quiet one."""
+        quiet, *busy = tenants
+        count = options.lines if self._interface == "sdk" else options.callers
+        self.lines = await self._open_lines(busy, count, options.size)
+        self.quiet_lines = await self._open_lines([quiet], 1 if self._interface == "sdk" else 5 * QUIET_RATE, 1)
+        for line in self.quiet_lines:  # New connections from one address share a queue.
+            line.begin(time.perf_counter())
+        for index, tenant in enumerate(tenants):
+            self.holders.append(holder := Holder(await self._connect(*tenant, index)))
+            await holder.begin()
 
-    def _ended(self, line: FrameLine) -> None:
+    async def _open_lines(self, tenants: list[tuple[int, str]], count: int, size: int) -> list[Line]:
+        lines: list[Line] = []
+        clients: dict[int, Any] = {}
+        for index in range(count):
+            nth, (tenant, key) = index // len(tenants), tenants[index % len(tenants)]
+            if self._interface == "sdk":
+                lines.append(line := FrameLine(index, size, GIVE_UP_S, self._ended))
+                await line.open(_address(self._routers[index % len(self._routers)].url), key)
+                line.place(tenant)
+            else:
+                if self._interface != "grpc" or nth % CALLERS_PER_CHANNEL == 0:
+                    clients[tenant] = await self._connect(tenant, key, index)
+                lines.append(ClientLine(clients[tenant], GIVE_UP_S, self._ended))
+        return lines
+
+    async def _connect(self, tenant: int, key: str, index: int) -> Any:
+        router, client = self._routers[index % len(self._routers)], None
+        match self._interface:
+            case "sdk":
+                await (client := FrameClient(tenant)).open(_address(router.url), key)
+            case "http":
+                client = HttpClient(_address(router.http_url), key)
+            case "grpc":
+                client = await _grpc.connect(self._cluster.grpc_address, key)
+            case "redis":
+                client = RedisClient(split_address(router.resp_address), key)
+        self._clients.append(client)
+        return client
+
+    async def close(self) -> None:
+        for holder in self.holders:
+            holder.end()
+        await self._drain()
+        for line in (*self.lines, *self.quiet_lines):
+            if isinstance(line, FrameLine):
+                line.close()
+        for client in self._clients:
+            await client.close()
+
+    def _ended(self, line: Line) -> None:
         if self._closed_loop:
             line.begin(time.perf_counter())
 
-    async def peak(self, seconds: float, at_once: int) -> Phase:
-        """Measure the peak throughput. Each connection keeps ``at_once`` cycles in flight."""
+    async def _drain(self) -> None:
+        async with asyncio.timeout(12 * GIVE_UP_S):
+            while not all(line.is_idle for line in (*self.lines, *self.quiet_lines)):
+                await asyncio.sleep(0.05)
+
+    async def peak(self, seconds: float, cycles: int) -> Phase:
+        """Measure the peak throughput, with this number of cycles in flight."""
+        await self._drain()
         self._closed_loop = True
-        for line in self.lines:
-            line.obeys, line.blocked_until = False, {}
-            for _ in range(at_once):
-                line.begin(time.perf_counter())
+        for index in range(cycles):
+            line = self.lines[index % len(self.lines)]
+            line.obeys = False
+            line.begin(time.perf_counter())
         await asyncio.sleep(1.0)
         phase = await self._measure(seconds, asyncio.sleep(seconds))
         self._closed_loop = False
-        await asyncio.sleep(2 * TIMEOUT_S)
+        await self._drain()
         return phase
 
     async def offered(self, seconds: float, rate: float, *, obeys: bool) -> Phase:
         """Start ``rate`` cycles per second regardless of the responses. With ``obeys``, skip those within
         Retry-After."""
         for line in self.lines:
-            line.obeys, line.blocked_until = obeys, {}
-        return await self._measure(seconds, self._pace(seconds, rate))
+            line.obeys = obeys
+        return await self._measure(seconds, pace(self.lines, seconds, rate))
 
-    async def _pace(self, seconds: float, rate: float) -> None:
-        began = time.perf_counter()
-        begun = 0
-        while (now := time.perf_counter()) < began + seconds:
-            due = int((now - began) * rate)
-            for number in range(begun, due):
-                self.lines[number % len(self.lines)].begin(began + number / rate)
-            begun = due
-            await asyncio.sleep(TICK_S)
-
-    async def _measure(self, seconds: float, work: object) -> Phase:
+    async def _measure(self, seconds: float, work: Awaitable[None]) -> Phase:
         tally = Tally()
         for line in self.lines:
             line.tally = tally
         cpu = CpuMeter(with_children(process.pid for process in self._processes.values()))
-        began = time.perf_counter()
+        own_cpu, began = CpuMeter([os.getpid()]), time.perf_counter()
         rss: dict[str, float] = {}
         sampler = asyncio.create_task(self._sample_memory(rss))
-        await work  # type: ignore[misc]
+        await work
         sampler.cancel()
-        return Phase(time.perf_counter() - began, tally, cpu.seconds(), rss)
+        return Phase(time.perf_counter() - began, tally, cpu.seconds(), rss, tally.done - tally.late, own_cpu.cores())
 
     async def _sample_memory(self, rss: dict[str, float]) -> None:
         while True:
             for name, process in self._processes.items():
                 rss[name] = max(rss.get(name, 0.0), round(process.memory_info().rss / 2**20, 1))
             await asyncio.sleep(POLL_S)
+
+
+async def pace(lines: list[Line], seconds: float, rate: float) -> None:
+    began = time.perf_counter()
+    begun = 0
+    while (now := time.perf_counter()) < began + seconds:
+        due = int((now - began) * rate)
+        for number in range(begun, due):
+            lines[number % len(lines)].begin(began + number / rate)
+        begun = due
+        await asyncio.sleep(TICK_S)
+
+
+def server_pids(cluster: LocalCluster, routers: list[Router]) -> dict[str, int]:
+    return cluster.pids | {f"router {number}": each.pid for number, each in enumerate(routers[1:], 2)}
+
+
+def _address(url: str) -> tuple[str, int]:
+    return split_address(url.partition("://")[2])
 
 
 async def recovery_s(load: Load, rate: float, usual_s: float) -> float:
@@ -145,7 +239,7 @@ async def recovery_s(load: Load, rate: float, usual_s: float) -> float:
     began = time.perf_counter()
     good_since = None
     while (now := time.perf_counter()) < began + 10:
-        phase = await load.offered(0.1, rate, obeys=False)
+        phase = await load.offered(0.25, rate, obeys=False)
         took_s = phase.tally.took_s
         if phase.tally.refused or not took_s or statistics.median(took_s) > usual_s:
             good_since = None
@@ -157,81 +251,144 @@ async def recovery_s(load: Load, rate: float, usual_s: float) -> float:
 
 
 async def overload(
-    load: Load, peak: Phase, at_once: int, obeys: bool, options: argparse.Namespace
-) -> dict[str, object]:
-    """Measure one overload, the normal load before it, the recovery, and the peak after it."""
-    rate = peak.goodput
-    normal = await load.offered(5, NORMAL_LOAD * rate, obeys=False)
-    over = await load.offered(options.seconds, options.times * rate, obeys=obeys)
+    load: Load, peak: Phase, cycles: int, times: float, obeys: bool, options: argparse.Namespace
+) -> tuple[dict[str, object], Phase]:
+    """Measure one overload, the normal load before it and the recovery. Also return the peak after it."""
+    rate, quiet = peak.goodput, Tally()
+    normal = await load.offered(options.peak_seconds / 2, NORMAL_LOAD * rate, obeys=False)
+    for line in load.quiet_lines:
+        line.tally, line.obeys = quiet, False
+    over, _ = await asyncio.gather(
+        load.offered(options.seconds, times * rate, obeys=obeys), pace(load.quiet_lines, options.seconds, QUIET_RATE)
+    )
     usual_s = sorted(normal.tally.took_s)[int(0.99 * len(normal.tally.took_s))]
     recovered_s = await recovery_s(load, NORMAL_LOAD * rate, usual_s)
-    after = await load.peak(options.peak_seconds, at_once)
-    beside = (peak, after)
+    after = await load.peak(options.peak_seconds, cycles)
+    beside, renewals = (peak, after), [holder.taken() for holder in load.holders]
     return {
         "goodput_per_cpu_of_peak": round(over.per_cpu / statistics.mean(each.per_cpu for each in beside), 3),
         "goodput_of_peak": round(over.goodput / statistics.mean(each.goodput for each in beside), 3),
         "recovery_s": recovered_s,
+        "quiet_p99_ms": quantile_ms(quiet.took_s, 0.99),
+        "quiet_refused": quiet.refused,
+        "failed_renewals": sum(sum(each.refused.values()) for each in renewals),
+        "slowest_renewal_ms": max(each.slowest_ms for each in renewals),
         "peak_before": peak.figures(),
         "normal": normal.figures(),
         "overload": over.figures(),
         "peak_after": after.figures(),
-    }
+    }, after
 
 
-async def run(cluster: LocalCluster, options: argparse.Namespace) -> dict[str, object]:
-    load = Load(cluster, options.lines, options.size)
-    await load.open(cluster)
-    tried = {at_once: await load.peak(options.peak_seconds / 3, at_once) for at_once in (1, 2, 4)}
-    at_once = max(tried, key=lambda each: tried[each].goodput)
-    found: dict[str, object] = {
-        "lines": options.lines,
-        "operations_per_section": options.size,
-        "cycles_under_way_at_peak": at_once * options.lines,
-        "tried": {each * options.lines: round(phase.goodput) for each, phase in tried.items()},
+async def run_interface(load: Load, interface: str, options: argparse.Namespace) -> list[dict[str, Any]]:
+    """Return the results for each multiple of the peak."""
+    tried = {
+        each * options.lines: await load.peak(options.peak_seconds / 3, each * options.lines) for each in (1, 2, 4)
     }
-    for name, obeys in (("ignoring", False), ("obeying", True)):
-        rounds = []
+    cycles = max(tried, key=lambda each: tried[each].goodput)
+    common = {
+        "interface": interface,
+        "lines": len(load.lines),
+        "operations_per_section": options.size if interface == "sdk" else 1,
+        "cycles_under_way_at_peak": cycles,
+        "tried": {each: round(phase.goodput) for each, phase in tried.items()},
+    }
+    found: dict[float, dict[str, Any]] = {times: {**common, "times": times} for times in options.times}
+    peak = await load.peak(options.peak_seconds, cycles)
+    for times, name in product(options.times, options.clients):
+        rounds: list[Any] = []
         for _ in range(options.rounds):
-            peak = await load.peak(options.peak_seconds, at_once)
-            rounds.append(await overload(load, peak, at_once, obeys, options))
-            print(json.dumps({name: rounds[-1]}), file=sys.stderr, flush=True)
+            result, peak = await overload(load, peak, cycles, times, name == "obeying", options)
+            rounds.append(result)
+            print(json.dumps({name: result}), file=sys.stderr, flush=True)
         keys = ("goodput_per_cpu_of_peak", "goodput_of_peak", "recovery_s")
         medians = {key: statistics.median(each[key] for each in rounds) for key in keys}
-        found[name] = {"median": medians, "rounds": rounds}
-    for line in load.lines:
-        line.close()
+        found[times][name] = {"median": medians, "rounds": rounds}
+    return list(found.values())
+
+
+async def run(cluster: LocalCluster, routers: list[Router], options: argparse.Namespace) -> list[dict[str, Any]]:
+    async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
+        # No quota may keep a tenant from sending its part of the overload.
+        made = [await admin.create_tenant(f"team-{each}", plan="unlimited") for each in range(options.tenants + 1)]
+    await asyncio.sleep(1)  # Every router learns of a change within a second.
+    found = []
+    for interface in options.interfaces:
+        load = Load(cluster, routers, interface)
+        await load.open([(each.tenant.number, each.api_key) for each in made], options)
+        found += await run_interface(load, interface, options)
+        await load.close()
     return found
 
 
-def overload_table(found: dict[str, Any], times: float) -> Table:
-    table = table_of(f"{found['lines']} connections offer {times:g} times the peak load", ["clients"])
-    numbers(table, ("goodput / peak", "per CPU second", "recovery, s", "accepted acquire p50 ms", "p99 ms"))
-    numbers(table, ("rejected releases", "largest process, MiB"))
-    for name in ("obeying", "ignoring"):
-        medians, phases = found[name]["median"], [each["overload"] for each in found[name]["rounds"]]
+def overload_table(found: list[dict[str, Any]], clients: list[str]) -> Table:
+    table = table_of("Overload", ["interface", "clients"])
+    numbers(table, ("load / peak", "peak, cycles/s", "goodput / peak", "answered within 2 s, %", "accepted p50, ms"))
+    numbers(table, ("retry delay, s", "quiet p99, ms", "quiet errors", "failed renewals and releases", "recovery, s"))
+    for each, name in product(found, clients):
+        medians, rounds = each[name]["median"], each[name]["rounds"]
+        phases = [one["overload"] for one in rounds]
         table.add_row(
-            f"{name} Retry-After",
-            *(f"{medians[key]:.2f}" for key in ("goodput_of_peak", "goodput_per_cpu_of_peak", "recovery_s")),
-            *(figure(Spread.of(phase[key] for phase in phases), 0) for key in ("acquire_p50_ms", "acquire_p99_ms")),
-            f"{sum(sum(phase['releases_refused'].values()) for phase in phases):,}",
-            f"{max(max(phase['rss_mib_max'].values()) for phase in phases):.0f}",
+            INTERFACES[each["interface"]],
+            name,
+            f"{each['times']:g}",
+            figure(Spread.of(one["peak_before"]["cycles_per_s"] for one in rounds), 0),
+            f"{medians['goodput_of_peak']:.2f}",
+            figure(Spread.of(100 * phase["prompt"] for phase in phases), 0),
+            figure(Spread.of(phase["acquire_p50_ms"] or inf for phase in phases), 0),
+            figure(Spread.of((phase["retry_after_ms_p50"] or 0) / 1000 for phase in phases), 1),
+            figure(Spread.of(one["quiet_p99_ms"] or inf for one in rounds), 0),
+            f"{sum(sum(one['quiet_refused'].values()) for one in rounds):,}",
+            f"{sum(one['failed_renewals'] + sum(one['overload']['releases_refused'].values()) for one in rounds):,}",
+            f"{medians['recovery_s']:.1f}",
         )
     return table
 
 
+def lower_priority(pid: int) -> None:
+    for thread in psutil.Process(pid).threads():
+        os.setpriority(os.PRIO_PROCESS, thread.id, SLOW_NICE)
+    # Each server has its own session, and Linux may divide CPU time by session first.
+    if (group := Path(f"/proc/{pid}/autogroup")).exists():
+        group.write_text(str(SLOW_NICE))
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add, clients = parser.add_argument, ["ignoring", "obeying"]
+    add("--seconds", type=float, default=60, help="duration of each overload in seconds")
+    add("--rounds", type=int, default=3, help="number of overloads for each kind of client")
+    add("--peak-seconds", type=float, default=10, help="duration of each peak measurement in seconds")
+    add("--times", type=float, nargs="+", default=[3], help="offered loads, as multiples of the peak goodput")
+    add("--interfaces", choices=INTERFACES, nargs="+", default=["sdk"], help="interfaces to overload, one at a time")
+    add("--clients", choices=clients, nargs="+", default=clients, help="how the callers treat Retry-After")
+    add("--tenants", type=int, default=1, help="number of tenants that share the load")
+    add("--lines", type=int, default=64, help="number of connections of the SDK's protocol, which pipeline their calls")
+    add("--size", type=int, default=16, help="number of operations in a batch of the SDK's protocol")
+    add("--callers", type=int, default=6000, help="number of callers of the other interfaces, with one call each")
+    add("--groups", type=int, default=2, help="number of shard groups")
+    add("--routers", type=int, default=1, help="number of routers (gRPC uses only the first)")
+    add("--pin", action="store_true", help="run the servers on one core, and the load on another")
+    add("--slow-nodes", action="store_true", help="give the nodes only the CPU time that routers leave (with --pin)")
+    return parser.parse_args()
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=60, help="duration of each overload in seconds")
-    parser.add_argument("--rounds", type=int, default=3, help="number of overloads for each kind of client")
-    parser.add_argument("--peak-seconds", type=float, default=10, help="duration of each peak measurement in seconds")
-    parser.add_argument("--times", type=float, default=3, help="the offered load as a multiple of the peak goodput")
-    parser.add_argument("--lines", type=int, default=64, help="number of connections")
-    parser.add_argument("--size", type=int, default=16, help="number of operations in a batch")
-    options = parser.parse_args()
-    with LocalCluster() as cluster:
-        found = uvloop.run(run(cluster, options))
-    show(overload_table(found, options.times), stderr=True)
-    print(json.dumps(found, indent=1))
+    options = parse_options()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(shape=Shape(3, options.groups, 3)))
+        routers = stack.enter_context(routers_of(cluster, options.routers))
+        if options.pin:
+            cores = os.sched_getaffinity(0)
+            servers = {pid: {min(cores)} for pid in with_children(server_pids(cluster, routers).values())}
+            stack.enter_context(pinned(servers | {os.getpid(): {max(cores)}}, cores))
+        for node in cluster.nodes.values() if options.slow_nodes else ():
+            lower_priority(node.pid)
+        found = uvloop.run(run(cluster, routers, options))
+    show(overload_table(found, options.clients), stderr=True)
+    for each in found:
+        print(json.dumps(each, indent=1))
 
 
 if __name__ == "__main__":
