@@ -24,6 +24,12 @@ BURST_OPERATIONS: Final = 5000
 """The work that is never an overload, however slowly it arrives. It exceeds the default plan's burst."""
 PROTECTED: Final = 0.8
 """The part of the throughput that fair shares may claim. The rest lets the backlog drain."""
+ADMITTED_MIN: Final = 100
+"""The operations that any router can admit in a window. Fair shares assume these if it was busy with other work."""
+REJECTION_WEIGHT: Final = 0.25
+"""The rough cost of a rejection, as a fraction of that of an admitted operation."""
+LOAD_STEP: Final = 0.125
+"""The weight of the latest window in the mean load. An overload ends when that has halved."""
 RETRY_S_PER_RATIO: Final = 2.0
 """The mean retry delay for each rejected operation per admitted one."""
 RETRY_S_MIN: Final = 0.2
@@ -56,6 +62,8 @@ class Overload:
         """The operations of each tenant in the current window and in the previous one, admitted or not."""
         self._fair_share = 0.0
         self._admitted = self._admitted_in_window = 0
+        self._first_load = self._mean_load = 0.0
+        """The operations per second at the start of the overload, and recently."""
         self._retry_s = self._spread = 0.0
         self.rejected = 0
         """The number of operations that were rejected since the router started."""
@@ -109,18 +117,25 @@ class Overload:
 
     def _next_window(self, now: float) -> None:
         admitted = self._admitted_in_window
+        rejected = sum(self._requested.values()) - admitted
+        load = (admitted + REJECTION_WEIGHT * rejected) / (now - self._window_ends_at + WINDOW_S)
         if self._is_rejecting:
-            wanted_s = RETRY_S_PER_RATIO * (sum(self._requested.values()) - admitted) / (admitted + 1)
+            # Occasional bursts would otherwise prolong the overload for ever, by being rejected.
+            self._mean_load += LOAD_STEP * (load - self._mean_load)
+            if self._mean_load < self._first_load / 2:
+                self._ends_at = -inf
+            wanted_s = RETRY_S_PER_RATIO * rejected / (admitted + 1)
             self._retry_s += RETRY_STEP * min(wanted_s - self._retry_s, self._retry_s)
             self._retry_s = min(max(self._retry_s, RETRY_S_MIN), RETRY_S_MAX)
         else:
             before, backlog = self._last_backlog, self._backlog()
             self._last_backlog, self._admitted = backlog, self._admitted + admitted
+            self._first_load = self._mean_load = load
             is_still_late = now - self._late_at < WINDOW_S / 2
             self._is_rejecting = (
                 is_still_late and backlog > SHRUNK * before and self._admitted + backlog > BURST_OPERATIONS
             )
-        self._fair_share = fair_share(self._requested.values(), PROTECTED * admitted)
+        self._fair_share = fair_share(self._requested.values(), PROTECTED * max(admitted, ADMITTED_MIN))
         self._requested_before, self._requested, self._admitted_in_window = self._requested, {}, 0
         self._window_ends_at = now + WINDOW_S
 

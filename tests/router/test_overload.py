@@ -7,7 +7,7 @@ import itertools
 import json
 import time
 from contextlib import AsyncExitStack
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import grpc
 import msgspec
@@ -23,6 +23,7 @@ from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, encode
 from holdfast_common.protocol.messages import Msg, Request, decode_refusal
 from holdfast_common.protocol.text.addresses import split_address
+from holdfast_router.input import PacedInput
 from holdfast_router.operations.requests import Get
 from holdfast_router.overload import BURST_OPERATIONS, SUSPECT_S, WAIT_S_MAX
 from holdfast_router.turns import ITERATION_COST, REQUEST_COST, TURN_COST, Turns, loop_turns
@@ -36,6 +37,7 @@ from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller
 from tests.support.agent import AgentProcess
 from tests.support.polling import until
+from tests.support.steady_clock import steady_clocks
 
 pytestmark = pytest.mark.suite("test-integration")
 BUSY = 1
@@ -155,7 +157,8 @@ async def test_http_rejection_keeps_the_connection_and_spares_holders_and_admini
     node, router, stack, monkeypatch
 ):
     caller, read = await http_caller(router, node.key, stack), {"op": "get", "name": "a"}
-    lock_id = (await post(caller, "/v1/acquire", {"name": new_name(), "ttl_ms": 60_000}))[2]["lock_id"]
+    acquire = {"name": new_name(), "ttl_ms": 60_000}
+    lock_id = (await post(caller, "/v1/acquire", acquire, Idempotency_Key="granted"))[2]["lock_id"]
     declare_overload(loop_turns().overload, monkeypatch)
 
     async def late(*request, **headers):
@@ -164,7 +167,8 @@ async def test_http_rejection_keeps_the_connection_and_spares_holders_and_admini
     status, headers, problem = await late("/v1/get", {"name": "a"})
     assert (status, problem["code"], problem["definite"]) == (503, "overloaded", True)
     assert int(headers["retry-after"]) >= problem["retry_after_ms"] / 1000
-    assert (await late("/v1/acquire", {"name": "a"}, Idempotency_Key="k"))[2]["definite"] is False
+    assert (await late("/v1/acquire", {"name": "a"}, Idempotency_Key="new"))[0] == 503
+    assert (await late("/v1/acquire", acquire, Idempotency_Key="granted"))[2]["lock_id"] == lock_id
     status, headers, _ = await late("/v1/get", {"name": "a"}, Origin="https://example.com")
     assert (status, headers["access-control-allow-origin"]) == (503, "https://example.com")
     assert (await late("/v1/batch", {"operations": [read]}))[0] == 503
@@ -211,11 +215,11 @@ async def sdk_caller(router, key, stack):
     return send
 
 
-async def test_batch_with_a_holders_operation_is_never_rejected(node, router, stack, monkeypatch):
+async def test_batch_with_a_renewal_is_never_rejected(node, router, stack, monkeypatch):
     is_rejected = await sdk_caller(router, node.key, stack)
     declare_overload(loop_turns().overload, monkeypatch)
     assert await after_waiting(BUSY, is_rejected(Kind.ACQUIRE, Kind.ACQUIRE))
-    for kind in (Kind.KEEPALIVE, Kind.RELEASE):
+    for kind in (Kind.KEEPALIVE, Kind.RENEW, Kind.SETTLE):
         assert not await after_waiting(BUSY, is_rejected(Kind.ACQUIRE, kind))
 
 
@@ -261,6 +265,34 @@ async def test_sdk_through_an_agent_retries_after_the_delay_and_keeps_its_lock(
         assert overload.rejected > before
         await lock.release()
         assert held.held
+
+
+async def test_release_in_a_rejected_batch_does_not_wait_for_the_retry(node, router, stack, monkeypatch):
+    client = await stack.enter_async_context(holdfast.connect(f"holdfast://{router.address}", node.key, timeout=60))
+    name = new_name()
+    first, second = client.lock(name), client.lock("{" + name + "}second")
+    await first.acquire()
+    declare_overload(overload := loop_turns().overload, monkeypatch)
+    monkeypatch.setattr(overload, "_retry_s", 60.0)
+    acquiring = asyncio.ensure_future(second.acquire())
+    await after_waiting(BUSY, asyncio.gather(first.release(), asyncio.sleep(0)))
+    assert not (await router.operations.get(node.caller(router), Get(name=name))).holders
+    assert not acquiring.done()
+    acquiring.cancel()
+
+
+async def test_pause_of_a_connection_counts_only_for_the_next_read():
+    waits_s = []
+    reader = Mock(piece_size=lambda data, offset: 1, feed=lambda piece: waits_s.append(paced.waited_s))
+    paced = PacedInput(reader, BUSY)
+    with steady_clocks():
+        with without_turns(BUSY):
+            paced.receive(b"ab")
+            await asyncio.sleep(0.4)
+        await until(lambda: not paced.is_waiting)
+        paced.receive(b"cd")
+        paced.receive(b"ef")
+    assert [wait_s > 0.15 for wait_s in waits_s] == [True, True, True, False, False, False]
 
 
 # Real backlogs, in a router in which each operation takes 3 ms.

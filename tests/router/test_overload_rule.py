@@ -97,6 +97,23 @@ def test_overload_bounds_the_wait_spares_a_quiet_tenant_and_ends(times):
     assert not model.overload.is_recent(100)
 
 
+def test_occasional_bursts_do_not_prolong_an_overload():
+    model = Model()
+    model.offer(3 * CAPACITY, 0, 10)
+    for second in range(10, 60):
+        model.offer(35_000, second, second + 0.01)
+    assert between(40, inf, model.run().rejected) == []
+
+
+def test_first_request_is_within_the_fair_share_although_logins_took_all_the_time():
+    overload = Overload("this router", lambda: 6000)
+    for step in range(30):
+        overload.observe(2.0, step / 10)
+        overload.admit(1, 1, 2.0, step / 10)
+    assert overload.is_active(3.0)
+    assert overload.admit(2, 1, 2.0, 3.0) is None
+
+
 def test_retry_delay_grows_with_the_callers_and_they_do_not_return_in_waves():
     delays_s = []
     for callers in (2000, 6000, 20_000):

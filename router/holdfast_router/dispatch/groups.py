@@ -128,13 +128,11 @@ class Groups:
 
         A slow disk delays responses too, but rejecting work would not help, so the leader must have reported it.
         """
-        now, waited_s = self._loop.time(), 0.0
-        for group in groups:
-            dispatch = self.of_locks.get(group)
-            if dispatch is not None and now < self._busy_until.get(dispatch.leader, now):
-                waited_s = max(waited_s, dispatch.queueing_s(now))
+        now = self._loop.time()
         self.has_busy_leader = now < max(self._busy_until.values(), default=now)
-        return self.overload.admit(tenant, operations, waited_s, now)
+        dispatches = [self.of_locks[group] for group in groups if group in self.of_locks]
+        waits_s = [each.queueing_s(now) for each in dispatches if now < self._busy_until.get(each.leader, now)]
+        return self.overload.admit(tenant, operations, max(waits_s), now) if waits_s else None
 
     def _count_unanswered(self) -> int:
         queues = [queue for dispatch in self._busy_dispatches for queue in dispatch.send_queues.values()]

@@ -68,12 +68,13 @@ class RequestOwners:
         path, headers = scope["path"], scope["headers"]
         if waited_s < WAIT_S_MAX or not path.startswith("/v1/") or path == ADMINISTER.path:
             return None
-        if any(name == b"origin" for name, _ in headers):  # Only the application adds the headers of CORS.
+        # Only the application adds the headers of CORS, and knows whether a retry's result is stored.
+        if may_be_retry(headers) or any(name == b"origin" for name, _ in headers):
             return None
         error = self._reject(tenant, waited_s)
-        return None if error is None else _rejection(str(error), error.retry_after_ms, not may_be_retry(headers))
+        return None if error is None else _rejection(str(error), error.retry_after_ms)
 
 
-@lru_cache(256)
-def _rejection(text: str, retry_after_ms: int, definite: bool) -> Message:
-    return responses.from_error(Overloaded(text, retry_after_ms), definite=definite).message()
+@lru_cache(128)
+def _rejection(text: str, retry_after_ms: int) -> Message:
+    return responses.from_error(Overloaded(text, retry_after_ms)).message()
