@@ -108,8 +108,9 @@ class Renewals:
 class Holder:
     """A client that holds and renews one lock between :meth:`begin` and :meth:`end`."""
 
-    def __init__(self, client: LockClient) -> None:
+    def __init__(self, client: LockClient, every_s: float = RENEW_EVERY_S) -> None:
         self._client = client
+        self._every_s = every_s
         self._renewals = Renewals()
         self._task: asyncio.Task[None] | None = None
 
@@ -138,4 +139,4 @@ class Holder:
                 self._renewals.refused[refused.code] = self._renewals.refused.get(refused.code, 0) + 1
             took_ms = round(1000 * (time.perf_counter() - begun), 2)
             self._renewals.slowest_ms = max(self._renewals.slowest_ms, took_ms)
-            await asyncio.sleep(RENEW_EVERY_S)
+            await asyncio.sleep(max(begun + self._every_s - time.perf_counter(), RENEW_EVERY_S))

@@ -42,7 +42,7 @@ from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, numbers, show, table_of
 
 from .client_line import GIVE_UP_S, ClientLine
-from .frame_line import FrameLine, Tally
+from .frame_line import TTL_MS, FrameLine, Tally
 from .holders import FrameClient, Holder
 from .redis_client import RedisClient
 
@@ -120,7 +120,7 @@ class Load:
         for line in self.quiet_lines:  # New connections from one address share a queue.
             line.begin(time.perf_counter())
         for index, tenant in enumerate(tenants):
-            self.holders.append(holder := Holder(await self._connect(*tenant, index)))
+            self.holders.append(holder := Holder(await self._connect(*tenant, index), TTL_MS / 3000))
             await holder.begin()
 
     async def _open_lines(self, tenants: list[tuple[int, str]], count: int, size: int) -> list[Line]:

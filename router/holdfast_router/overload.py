@@ -46,10 +46,11 @@ _GOLDEN_RATIO: Final = 0.6180339887
 class Overload:
     """The state of one bottleneck. ``server`` names it in errors, and ``backlog`` counts its waiting operations.
 
-    Times are seconds on the event loop's clock.
+    Up to ``burst`` operations are never an overload. Times are seconds on the event loop's clock.
     """
 
-    def __init__(self, server: str, backlog: Callable[[], int]) -> None:
+    def __init__(self, server: str, backlog: Callable[[], int], burst: int = BURST_OPERATIONS) -> None:
+        self._burst = burst
         self._server = server
         self._backlog = backlog
         self._last_backlog = 0
@@ -132,9 +133,7 @@ class Overload:
             self._last_backlog, self._admitted = backlog, self._admitted + admitted
             self._first_load = self._mean_load = load
             is_still_late = now - self._late_at < WINDOW_S / 2
-            self._is_rejecting = (
-                is_still_late and backlog > SHRUNK * before and self._admitted + backlog > BURST_OPERATIONS
-            )
+            self._is_rejecting = is_still_late and backlog > SHRUNK * before and self._admitted + backlog > self._burst
         self._fair_share = fair_share(self._requested.values(), PROTECTED * max(admitted, ADMITTED_MIN))
         self._requested_before, self._requested, self._admitted_in_window = self._requested, {}, 0
         self._window_ends_at = now + WINDOW_S

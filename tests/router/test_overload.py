@@ -251,6 +251,14 @@ async def test_many_small_tenants_cannot_make_an_iteration_long():
     assert turns.try_spend(1000, REQUEST_COST)
 
 
+async def test_crowd_of_waiting_tenants_gets_most_of_each_iteration():
+    turns, started = Turns(), []
+    for tenant in range(1000):
+        turns.defer(tenant, REQUEST_COST, lambda: started.append(None))
+    await asyncio.sleep(0)
+    assert 0 < sum(turns.try_spend(tenant, REQUEST_COST) for tenant in range(1000, 2000)) < len(started)
+
+
 async def test_sdk_through_an_agent_retries_after_the_delay_and_keeps_its_lock(
     node, router, stack, monkeypatch, tmp_path_factory
 ):
@@ -301,8 +309,8 @@ CALLERS = 400
 
 
 @pytest.fixture
-def slow_down(router, monkeypatch):
-    monkeypatch.setattr("holdfast_router.overload.BURST_OPERATIONS", 2 * CALLERS + 100)
+async def slow_down(router, monkeypatch):
+    monkeypatch.setattr(loop_turns().overload, "_burst", 2 * CALLERS + 100)
     monkeypatch.setattr("holdfast_router.overload.SUSPECT_S", WAIT_S_MAX)
     # A long turn would let most of the callers start at once.
     monkeypatch.setattr("holdfast_router.turns.SOLE_TURN_COST", TURN_COST)

@@ -24,6 +24,8 @@ UNSERVED_S = 0.7
 """The silence after which SDKs learn that a group does not respond. They ping after waiting for one second."""
 BUSY_S: Final = 3.0
 """The time for which a node counts as short of CPU time after it has reported that."""
+NODE_BURST_OPERATIONS: Final = 500
+"""The work that is never an overload of a node. It is small, because each router sees only its own part."""
 
 _LOST: Final = int(EventKind.LOST)
 
@@ -73,7 +75,7 @@ class Groups:
         """The time until which each node counts as short of CPU time."""
         self.has_busy_leader = False
         """Whether any node may be short of CPU time, so that :meth:`admit` must see new work."""
-        self.overload = Overload("a node", self._count_unanswered)
+        self.overload = Overload("a node", self._count_unanswered, NODE_BURST_OPERATIONS)
 
     def start(self, nodes: Mapping[int, Connection], deliver: Deliver) -> None:
         """Set the open connections by node, and the function ``deliver(group, outcome)`` that responds to callers."""

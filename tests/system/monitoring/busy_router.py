@@ -16,7 +16,7 @@ def delay_new_work(switch: Path) -> None:
         self, tenant, operations, waited_s + 5 * switch.exists(), now
     )
     overload.Overload.is_watching = lambda self, waited_s, now: switch.exists() or is_watching(self, waited_s, now)
-    overload.REPORTED_S = 5
+    overload.ADMITTED_MIN, overload.REPORTED_S = 0, 5
     turns.Turns._count_waiting = lambda self: 2 * overload.BURST_OPERATIONS
 
 
