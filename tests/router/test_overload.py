@@ -330,13 +330,15 @@ async def test_lasting_backlog_is_rejected_and_reported_but_a_burst_is_not(node,
     await asyncio.gather(*map(cycle, clients))
 
     async def call_repeatedly(client):
+        # The releases come last. They go ahead of the backlog, so callers that alternate would often leave it empty.
+        grants = []
         while loop_turns().overload.rejected < CALLERS:
             try:
-                grant = await client.acquire(new_name())
+                grants.append(await client.acquire(new_name()))
             except RequestFailed as failure:
                 assert failure.code.lower() == "overloaded"  # noqa: PT017 - either outcome is right
-            else:
-                await client.release(grant.name, grant.token, grant.lock_id)
+        for grant in grants:
+            await client.release(grant.name, grant.token, grant.lock_id)
 
     async def call_quietly():
         while loop_turns().overload.rejected < CALLERS:
