@@ -45,19 +45,24 @@ class FrameClient:
         self._connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=key, agent="loadtest")))
         await asyncio.wait_for(asyncio.shield(self._groups), TIMEOUT_MS / 1000)
 
-    async def acquire(self, name: str) -> Grant:
+    def _route(self, name: str) -> None:
         slot = slot_of(self._tenant, name)
         self._group = int.from_bytes(self._groups.result()[2 * slot : 2 * slot + 2], "little")
         self._client = self._clients.get(self._group, 0)
+
+    async def acquire(self, name: str) -> Grant:
+        self._route(name)
         if not self._client:
             self._client = self._clients[self._group] = (await self._request(Kind.REGISTER, "")).tokens[0]
         until_s = time.monotonic() + TTL_MS / 1000
         return Grant(name, (await self._request(Kind.ACQUIRE, name)).tokens[0], "", until_s)
 
     async def renew(self, name: str, token: int, lock_id: str) -> None:
+        self._route(name)
         await self._request(Kind.RENEW, name, token)
 
     async def release(self, name: str, token: int, lock_id: str) -> None:
+        self._route(name)
         await self._request(Kind.RELEASE, name, token)
 
     async def close(self) -> None:
