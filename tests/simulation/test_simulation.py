@@ -49,6 +49,7 @@ SAVED = {
     "release-after-hand-over-to-next-agent": "the first client frees a lock that was renewed between two agents",
     "process-killed-after-its-deadline": "the agent hands an expired lock over although its process could not",
     "hand-over-during-adoption": "an expired lock is handed over although an outage delays its adoption",
+    "reclaim-before-leader-is-known": "a release frees a lock that was reclaimed before the agent knew the level",
     "node-stops-after-last-fault": "a node is restarted although its shutdown outlasts the faults",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
