@@ -23,12 +23,12 @@ from holdfast.cluster import LocalCluster
 from loadtests.compare.clients.etcd_calls import MESSAGES, Session
 from loadtests.compare.peers.etcd import Etcd
 from loadtests.harness.cpu import CpuMeter, with_children
+from loadtests.harness.leaders import BALANCED_S
 from loadtests.harness.routers import routers_of
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import numbers, show, table_of, with_span
 from loadtests.harness.workers import RunFailed
 from loadtests.steady.cases import DEPLOYED, ROUTERS
-from loadtests.steady.stage import BALANCED_S
 
 CLIENTS = 100
 TTL_S = 10

@@ -13,6 +13,7 @@ turns, because followers postpone some work. That adds a few percent to Holdfast
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import subprocess
 import sys
@@ -48,7 +49,7 @@ from .loads import (
     Load,
     loads_of,
 )
-from .services import Build, Service, holdfast_clusters, peer_service
+from .services import Build, Layout, Service, holdfast_clusters, peer_service
 from .tables import CONDITIONS_TITLE, HEADLINE_SAMPLES, Series, cost_table, gain_table
 from .turns import Sample, measure
 
@@ -69,6 +70,14 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--operations", nargs="+", choices=OPERATIONS, default=OPERATIONS, help="measure only these")
     protocols = sorted({interface.protocol for interface in INTERFACES})
     parser.add_argument("--protocols", nargs="+", choices=protocols, default=protocols, help="measure only these")
+    titles = [interface.title for interface in INTERFACES if interface.service == HOLDFAST]
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=titles,
+        metavar="INTERFACE",
+        help=f"measure only Holdfast, and only these rows of its tables: {'; '.join(titles)}",
+    )
     parser.add_argument(
         "--seconds",
         type=float,
@@ -87,7 +96,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "--baseline",
         nargs=2,
         metavar=("PACKAGES", "COMMIT"),
-        help="also measure the build in the directory PACKAGES with the Go client of COMMIT, and show the gain over it",
+        help="also measure the build with the PYTHONPATH PACKAGES and the Go client of COMMIT, and show the gain",
     )
     baselines.add_argument("--history", action="store_true", help="use this build without history as the baseline")
     parser.add_argument("--json", type=Path, help="save every measurement in this JSON file")
@@ -96,8 +105,10 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--connections, --batches, --holders, --seconds and --repetitions must be above 0")
     if options.headline is not None and options.headline <= 0:
         parser.error(f"--headline must be above 0, got {options.headline:g}")
-    if options.baseline and not Path(options.baseline[0], "holdfast_router").is_dir():
-        parser.error(f"PACKAGES must be a directory with Holdfast's packages, got {options.baseline[0]}")
+    if options.baseline and not any(
+        Path(folder, "holdfast_router").is_dir() for folder in options.baseline[0].split(os.pathsep)
+    ):
+        parser.error(f"PACKAGES must be a PYTHONPATH with Holdfast's packages, got {options.baseline[0]}")
     if sys.platform != "linux":
         parser.error("the benchmark runs only on Linux, because it reads the CPU time of other processes")
     return options
@@ -107,7 +118,13 @@ def chosen_loads(options: argparse.Namespace) -> list[Load]:
     protocols = {*options.protocols, "batch"}
     loads = loads_of(options.connections, options.batches, options.holders)
     loads = [load for load in loads if load.operation in options.operations and load.interface.protocol in protocols]
+    if options.only:
+        loads = [load for load in loads if load.interface.service == HOLDFAST and load.interface.title in options.only]
     return list(dict.fromkeys([*HEADLINE, *loads])) if options.headline else loads
+
+
+def layout_of(load: Load) -> Layout:
+    return Layout(load.interface.groups, load.interface.tls)
 
 
 class Run:
@@ -118,7 +135,7 @@ class Run:
         self._headline_s: float | None = options.headline
         self._builds = builds
         loads = chosen_loads(options)
-        self._has_tls = any(load.interface.tls for load in loads)
+        self._layouts = sorted({layout_of(load) for load in loads if load.interface.service == HOLDFAST})
         names = {load.interface.service for load in loads}
         for name, peer in PEERS.items():
             if name in names and (missing := peer.missing()):
@@ -162,19 +179,20 @@ class Run:
     def round(self, number: int) -> None:
         """Measure every load on new servers, because no two processes are equally fast. Odd rounds run backwards."""
         with ExitStack() as stack:
-            clusters = stack.enter_context(holdfast_clusters(self._builds, has_tls=self._has_tls))
-            services = {(HOLDFAST, tls): sides for tls, sides in clusters.items()}
-            kinds = [service.description for service in services[HOLDFAST, False]]
-            if len(set(kinds)) > 1:
-                raise RunFailed(f"the baseline must be {kinds[0]} like this build, got one that is {kinds[1]}")
-            for name in self._peers:
-                services[name, False] = [self._lasting.get(name) or self._start(name, stack)]
-            self.servers = {name: sides[0].description for (name, _), sides in services.items()}
+            clusters = stack.enter_context(holdfast_clusters(self._builds, self._layouts))
+            for ours, *baselines in clusters.values():
+                kind = self.servers[HOLDFAST] = ours.description
+                if others := {each.description for each in baselines} - {kind}:
+                    raise RunFailed(f"the baseline must be {kind} like this build, got one that is {others.pop()}")
+            peers = {name: self._lasting.get(name) or self._start(name, stack) for name in self._peers}
+            self.servers |= {name: peer.description for name, peer in peers.items()}
             order = -1 if number % 2 else 1
             # Cycles come first, because the other operations leave held locks behind.
             for series in sorted(self.results[::order], key=lambda each: each.load.operation != CYCLE):
                 load = series.load
-                sides = services[load.interface.service, load.interface.tls]
+                sides = (
+                    clusters[layout_of(load)] if load.interface.service == HOLDFAST else [peers[load.interface.service]]
+                )
                 try:
                     samples = self._measure(load, sides[::order])[::order]
                 except (RunFailed, PeerFailed, OSError) as error:
@@ -189,7 +207,8 @@ def builds_in(directory: Path, baseline: Sequence[str] | None, *, compares_histo
         raise RunFailed(missing)
     builds = [Build(None, lean_client.build(directory / "lean"))]
     if baseline:
-        builds.append(Build(Path(baseline[0]).resolve(), lean_client.build(directory / "baseline", baseline[1])))
+        packages = os.pathsep.join(map(os.path.realpath, baseline[0].split(os.pathsep)))
+        builds.append(Build(packages, lean_client.build(directory / "baseline", baseline[1])))
     if compares_history:
         builds.append(Build(None, builds[0].program, has_history=False))
     return builds

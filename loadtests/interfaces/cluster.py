@@ -1,4 +1,4 @@
-"""Run a cluster with the build on PYTHONPATH: ``python -m loadtests.interfaces.cluster [--tls]``.
+"""Run a cluster with the build on PYTHONPATH: ``python -m loadtests.interfaces.cluster GROUPS [--tls]``.
 
 The nodes keep history as by default. ``--no-history`` turns it off, which needs release 0.7.0 or later.
 
@@ -10,19 +10,21 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from pathlib import Path
 
 import holdfast
 from holdfast.cluster import LocalCluster, Shape
-from loadtests.harness.leaders import leader_of, log_entries
+from loadtests.harness.leaders import BALANCED_S, leader_of, log_entries
 
 STARTS_MAX = 20
 START_TIMEOUT_S = 120.0
 
 
-class SteadyCluster(LocalCluster):
+class Cluster(LocalCluster):
     def node_arguments(self, number: int) -> list[str]:
-        return ["--keep-leaders", *(["--history-size", "0"] if "--no-history" in sys.argv else [])]
+        history = ["--history-size", "0"] if "--no-history" in sys.argv else []
+        return ["--keep-leaders", *history] if self.shape.groups == 2 else history
 
 
 def serve(cluster: LocalCluster) -> None:
@@ -34,14 +36,22 @@ def serve(cluster: LocalCluster) -> None:
 
 
 def main() -> None:
-    """Start clusters until the two groups have different leaders. One node would share its syncs between them."""
+    """Serve once the cluster has placed its leaders.
+
+    With two groups, start clusters until their leaders differ, because one node would share its syncs between them.
+    """
+    groups = int(sys.argv[1])
     for _ in range(STARTS_MAX):
-        cluster = SteadyCluster(shape=Shape(groups=2), tls="--tls" in sys.argv)
+        cluster = Cluster(shape=Shape(groups=groups), tls="--tls" in sys.argv)
         cluster.start(START_TIMEOUT_S)
         try:
-            if leader_of(cluster, 1) != leader_of(cluster, 2):
-                serve(cluster)
-                return
+            if groups != 2:
+                time.sleep(BALANCED_S)
+                cluster.ready(START_TIMEOUT_S)
+            elif leader_of(cluster, 1) == leader_of(cluster, 2):
+                continue
+            serve(cluster)
+            return
         finally:
             cluster.stop()
     sys.exit(f"one node led both groups in all {STARTS_MAX} clusters that were started")

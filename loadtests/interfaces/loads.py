@@ -7,6 +7,8 @@ from itertools import product
 
 import msgspec
 
+from loadtests.harness.leaders import DEPLOY_GROUPS
+
 HOLDFAST, ETCD, ZOOKEEPER, REDIS = "Holdfast", "etcd", "ZooKeeper", "Redis"
 BATCH_SIZE = 100
 """The locks in one request of the lean client's protocol ``batch``."""
@@ -24,6 +26,7 @@ class Interface(msgspec.Struct, frozen=True):
         shared: Whether all callers use one connection. Otherwise each has its own.
         operations: The operations that the benchmark measures over it.
         locks: The number of locks that a caller acquires and releases at once.
+        groups: The number of shard groups in Holdfast's cluster.
     """
 
     service: str
@@ -33,6 +36,7 @@ class Interface(msgspec.Struct, frozen=True):
     tls: bool = False
     operations: tuple[str, ...] = OPERATIONS
     locks: int = 1
+    groups: int = DEPLOY_GROUPS
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -46,6 +50,7 @@ class Load(msgspec.Struct, frozen=True):
 
 
 SDK = Interface(HOLDFAST, "SDK protocol", "sdk")
+TWO_GROUPS = Interface(HOLDFAST, "SDK protocol, 2 groups", "sdk", groups=2, operations=(CYCLE, READ))
 HTTP = Interface(HOLDFAST, "HTTP", "http")
 RESP = Interface(HOLDFAST, "Redis protocol", "redis")
 GRPC = Interface(HOLDFAST, "gRPC", "grpc")
@@ -56,6 +61,7 @@ REFERENCES = {
 """The interfaces to which the tables relate the CPU time of the others, by whether callers share a connection."""
 INTERFACES = (
     SDK,
+    TWO_GROUPS,
     Interface(HOLDFAST, "SDK protocol, one connection", "sdk", shared=True, operations=(CYCLE, READ)),
     HTTP,
     RESP,
@@ -71,7 +77,7 @@ FURTHER_PEERS = (
     Interface(ZOOKEEPER, "ephemeral nodes", "zookeeper", operations=(CYCLE,)),
     Interface(REDIS, "in memory", "redis", operations=(CYCLE,)),
 )
-HEADLINE_ROWS = (SDK, RESP, HTTP, GRPC, REFERENCES[False], *FURTHER_PEERS)
+HEADLINE_ROWS = (SDK, RESP, HTTP, GRPC, TWO_GROUPS, REFERENCES[False], *FURTHER_PEERS)
 HEADLINE_COLUMNS = {
     "cycles/s, 1 caller": (1, CYCLE),
     "cycles/s, 64 callers": (64, CYCLE),

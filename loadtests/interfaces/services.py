@@ -7,9 +7,10 @@ import itertools
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -24,14 +25,21 @@ class Build:
     """A version of Holdfast.
 
     Attributes:
-        packages: The directory of its packages, or None for those that this process imports.
+        packages: Its PYTHONPATH, or None for the packages that this process imports.
         program: The lean client, built with this version's Go client.
         has_history: Whether its nodes keep history, if the version can.
     """
 
-    packages: Path | None
+    packages: str | None
     program: Path
     has_history: bool = True
+
+
+class Layout(NamedTuple):
+    """The settings for which a load needs its own cluster."""
+
+    groups: int
+    tls: bool
 
 
 @dataclass(frozen=True)
@@ -64,14 +72,14 @@ class _Started(msgspec.Struct):
 class _Cluster:
     """A cluster that another process starts, because a build cannot open a cluster that a later one has formed."""
 
-    def __init__(self, build: Build, *, tls: bool) -> None:
+    def __init__(self, build: Build, layout: Layout) -> None:
         self._build = build
-        chosen = {"--tls": tls, "--no-history": not build.has_history}
+        chosen = {"--tls": layout.tls, "--no-history": not build.has_history}
         flags = [flag for flag, is_set in chosen.items() if is_set]
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "loadtests.interfaces.cluster", *flags],
+            [sys.executable, "-m", "loadtests.interfaces.cluster", str(layout.groups), *flags],
             cwd=CHECKOUT,
-            env={**os.environ, **({"PYTHONPATH": str(build.packages)} if build.packages else {})},
+            env={**os.environ, **({"PYTHONPATH": build.packages} if build.packages else {})},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
@@ -79,7 +87,7 @@ class _Cluster:
 
     def wait_for_service(self) -> Service:
         started = msgspec.json.decode(self._response(), type=_Started)
-        if self._build.packages and Path(started.build) != self._build.packages:
+        if self._build.packages and started.build not in self._build.packages.split(os.pathsep):
             raise RunFailed(f"the baseline must run from {self._build.packages}, got {started.build}")
         variables, router = started.environment, started.pids.pop("router")
         addresses = {
@@ -117,16 +125,16 @@ class _Cluster:
 
 
 @contextlib.contextmanager
-def holdfast_clusters(builds: Sequence[Build], *, has_tls: bool) -> Iterator[dict[bool, list[Service]]]:
-    """Yield a cluster of each build, by whether it uses TLS. They start together, so that all have the same age."""
+def holdfast_clusters(builds: Sequence[Build], layouts: Collection[Layout]) -> Iterator[dict[Layout, list[Service]]]:
+    """Yield a cluster of each build for each layout. They start together, so that all have the same age."""
     with contextlib.ExitStack() as exited, contextlib.ExitStack() as stopping:
-        clusters: dict[bool, list[_Cluster]] = {False: [], True: []} if has_tls else {False: []}
-        for tls, build in itertools.product(clusters, builds):
-            cluster = _Cluster(build, tls=tls)
+        clusters: dict[Layout, list[_Cluster]] = {layout: [] for layout in layouts}
+        for layout, build in itertools.product(clusters, builds):
+            cluster = _Cluster(build, layout)
             exited.enter_context(cluster.process)
             stopping.callback(cluster.begin_stop)
-            clusters[tls].append(cluster)
-        yield {tls: [cluster.wait_for_service() for cluster in each] for tls, each in clusters.items()}
+            clusters[layout].append(cluster)
+        yield {layout: [cluster.wait_for_service() for cluster in each] for layout, each in clusters.items()}
 
 
 @contextlib.contextmanager

@@ -64,6 +64,7 @@ def gain_table(results: Sequence[Series], commit: str) -> Table:
     """Return the baseline's server CPU time divided by that of this build, as a geometric mean over the rounds."""
     table = table_of(f"Gain in server CPU time per operation over {commit}", ["interface"])
     numbers(table, ("callers", "µs before", "µs now", "gain", "95 % interval", "min to max", "entries before", "now"))
+    numbers(table, ["now / before"])
     for each in results:
         if gains := cpu_ratios(each.baseline, each.samples):
             mean, *bounds = interval(gains) if len(gains) >= INTERVAL_SAMPLES_MIN else [geometric_mean(gains)]
@@ -75,5 +76,6 @@ def gain_table(results: Sequence[Series], commit: str) -> Table:
                 " to ".join(f"{bound:.2f}" for bound in bounds),
                 span(Spread.of(gains), 2),
                 *(figure(spread(side, "entries"), 2) for side in (each.baseline, each.samples)),
+                f"{1 / mean:.3f}" + (f" ({1 / bounds[1]:.3f} to {1 / bounds[0]:.3f})" if bounds else ""),
             )
     return table

@@ -102,7 +102,9 @@ def speed_text(results: Results) -> str:
         table = result.table(f"Cost of a {operation}")
         columns.append({(service, title): rate for service, title, at, rate, *_ in table.rows if at == str(callers)})
     rows = []
-    for service, title in ((each.service, each.title) for each in HEADLINE_ROWS if each.service in conditions):
+    for service, title in ((each.service, each.title) for each in HEADLINE_ROWS):
+        if (service, title) not in columns[0]:
+            continue  # The run skipped this service, or is older than this row.
         name = service if service == HOLDFAST else f"{service} {conditions[service]}"
         rows.append([f"{name}, {title}", *(rounded(rates.get((service, title), "")) for rates in columns)])
     shown = Recorded("", 1, ["service", *HEADLINE_COLUMNS], rows).markdown()

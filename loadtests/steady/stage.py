@@ -13,7 +13,7 @@ from unittest import mock
 
 from holdfast.cluster import LocalCluster, Shape
 from loadtests.harness.cpu import CpuMeter, with_children
-from loadtests.harness.leaders import leader_of, log_entries
+from loadtests.harness.leaders import BALANCED_S, leader_of, log_entries
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.routers import Router, routers_of
 from loadtests.harness.workers import RunFailed
@@ -23,8 +23,6 @@ from .load import Load
 from .results import Turn
 
 TIMEOUT_S = 120.0
-BALANCED_S = 13.0
-"""The time after its start by which a cluster has spread its leaders."""
 
 
 class Schedule(NamedTuple):
