@@ -102,6 +102,11 @@ async def connect_to_node(
     return link
 
 
+def is_outside_validity(error: Exception) -> bool:
+    """Return whether a corrected clock or a renewed certificate would fix this error, so that a server should wait."""
+    return isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in OUTSIDE_VALIDITY
+
+
 def describe_errors(errors: Mapping[str, Exception]) -> str:
     """Return why each of these nodes has not responded, with hints."""
     return join_failures(f"{address}: {_explain_error(error)}" for address, error in errors.items())

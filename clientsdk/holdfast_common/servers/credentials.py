@@ -25,7 +25,7 @@ from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates
 
-from .brief_connection import CONNECTION_ERRORS, BriefConnection, describe_errors
+from .brief_connection import CONNECTION_ERRORS, BriefConnection, describe_errors, is_outside_validity
 from .formation import FormationFile
 from .links import resolve_all
 
@@ -96,7 +96,7 @@ async def fetch_formation(addresses: Sequence[str], token: JoinToken, tls: Certi
     if leaderless:
         return next(iter(leaderless.values()))
     reason = describe_errors(errors)
-    if errors and all(isinstance(error, _REFUSALS) for error in errors.values()):
+    if errors and all(isinstance(error, _REFUSALS) and not is_outside_validity(error) for error in errors.values()):
         if any(isinstance(error, Forbidden) for error in errors.values()):
             reason += " (a router needs its token at every start, so create it with --ttl never)"
         raise Unauthenticated(reason)

@@ -20,7 +20,7 @@ from holdfast_common.protocol.levels import SUPPORTED_LEVELS
 from holdfast_common.protocol.messages import Msg, NodeRecord
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates
-from holdfast_common.servers.brief_connection import CONNECTION_ERRORS, describe_errors
+from holdfast_common.servers.brief_connection import CONNECTION_ERRORS, describe_errors, is_outside_validity
 from holdfast_common.servers.formation import FormationError
 from holdfast_common.servers.links import resolve_all
 from holdfast_common.servers.logs import LogThrottle
@@ -171,7 +171,7 @@ async def _request_join(
                     raise JoinRefused(f"cannot join: {error}") from None
                 errors[address] = error
         reason = describe_errors(errors)
-        if all(isinstance(error, _WRONG_SERVER_ERRORS) for error in errors.values()):
+        if all(isinstance(error, _WRONG_SERVER_ERRORS) and not is_outside_validity(error) for error in errors.values()):
             raise JoinRefused(f"cannot join: {reason}")
         if log_throttle.allow(tuple(map(type, errors.values()))):
             log.warning("cannot join yet; retrying", extra={"why": reason})
