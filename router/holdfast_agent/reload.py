@@ -57,6 +57,8 @@ async def reload(
         return
     if flush is not None:
         await flush()
+    for handler in logging.getLogger().handlers:  # The next run does not inherit queued lines.
+        await asyncio.to_thread(handler.flush)
     # Block signals until the next run has installed its handlers and unblocks them.
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     if not await server.quiesce(SETTLE_S):

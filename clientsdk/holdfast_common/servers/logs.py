@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import faulthandler
 import json
 import logging
+import os
 import sys
+import threading
 from collections.abc import Hashable
+from contextlib import suppress
 from typing import Any, Final
 
 from holdfast_common.protocol.installation import uncompiled_advice
@@ -15,6 +19,7 @@ from holdfast_common.protocol.limits import LOG_THROTTLE_S
 from holdfast_common.protocol.redact import without_secrets
 from holdfast_common.protocol.version import package_version
 
+from ._log_writer import LogStream, LogWriter
 from .processes.child import this_child
 from .settings import Configuration
 
@@ -88,10 +93,28 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 
 def configure_logs(level: int | str = logging.INFO) -> None:
     """Log JSON lines to standard error. ``level`` is a number or one of ``settings.LOG_LEVELS``."""
-    handler = logging.StreamHandler(sys.stderr)
+    handler = LogWriter()
+    sys.stderr = LogStream(handler)
+    with suppress(OSError):
+        if os.path.sameopenfile(1, 2):  # as under systemd
+            sys.stdout = LogStream(handler)
     handler.setFormatter(JsonLines())
     handler.addFilter(_is_worth_logging)
     logging.basicConfig(level=level.upper() if isinstance(level, str) else level, handlers=[handler], force=True)
+
+
+def capture_native_logs() -> None:
+    """Queue what libraries in C write to standard error. Child processes would inherit the pipe, so start none."""
+    if os.path.isfile("/dev/fd/2"):  # A file has no reader, and also gets a library's last message before an abort.
+        return
+    if faulthandler.is_enabled():
+        faulthandler.enable(sys.stderr)
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)  # A library may hold the GIL, without which the pipe is not read.
+    os.dup2(writing, 2)
+    os.close(writing)
+    lines = os.fdopen(reading, errors="replace")
+    threading.Thread(target=sys.stderr.writelines, args=(lines,), name="native logs", daemon=True).start()
 
 
 def log_start(log: logging.Logger, configuration: Configuration) -> None:
