@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import signal
 import socket
 import ssl
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -20,6 +22,7 @@ from holdfast_common.protocol.installation import install_command
 from holdfast_common.protocol.security.tls import CA_VARIABLE, client_context
 from holdfast_common.protocol.text.addresses import join_address, parse_host_port, split_address
 
+from ._progress import Progress
 from .forming import (
     ClusterError,
     LocalNode,
@@ -60,6 +63,7 @@ class LocalCluster:
         otlp_endpoint: The ``otlp-endpoint`` setting of all servers.
         history_size: The ``history-size`` setting of the nodes, such as ``"100MiB"``. With 0 they keep no history.
         history_interval: The ``history-interval`` setting of the nodes, in seconds.
+        on_progress: A function that receives a description of the nodes' progress every few seconds of a slow start.
 
     Raises:
         ClusterError: ``listen`` is not a valid address.
@@ -79,7 +83,9 @@ class LocalCluster:
         otlp_endpoint: str | None = None,
         history_size: int | str | None = None,
         history_interval: float | None = None,
+        on_progress: Callable[[str], None] = lambda text: None,
     ) -> None:
+        self._on_progress = on_progress
         if history_size is not None:
             self.history_size = history_size
         self._history_interval = history_interval
@@ -217,16 +223,17 @@ class LocalCluster:
 
     # Starting and stopping.
 
-    def start(self, timeout_s: float = START_TIMEOUT_S) -> None:
+    def start(self, timeout_s: float = math.inf) -> None:
         """Start all servers, forming the cluster first if necessary, and wait until it is ready.
 
         Args:
-            timeout_s: The seconds to wait until every group has a leader and the router reaches every node.
+            timeout_s: The seconds to wait until every group has a leader and the router reaches every node. By
+                default, the wait ends only when the nodes have made no progress for 30 s.
 
         Raises:
             ClusterError: The directory is unusable, a server failed to start, or the timeout elapsed.
         """
-        deadline = time.monotonic() + timeout_s
+        progress = Progress(timeout_s, START_TIMEOUT_S, self._on_progress)
         try:
             self._record = load_record(self.directory, self._shape) or self._form()
             if self._tls:
@@ -238,10 +245,10 @@ class LocalCluster:
             }
             for process in self._nodes.values():
                 process.start()
-            self._start_router(deadline)
+            self._start_router(progress.deadline)
             confinement.admit(self.address, self.api_key, self.operator_key)
-            self._await_nodes(deadline)
-            self.ready(deadline - time.monotonic(), all_nodes=True)
+            self._await_nodes(progress)
+            self.ready(timeout_s - progress.elapsed_s, all_nodes=True)
         except ServerFailed as error:
             self.stop()
             raise ClusterError(str(error), port_taken=error.code == 5) from None
@@ -249,11 +256,11 @@ class LocalCluster:
             self.stop()
             raise
 
-    def _await_nodes(self, deadline: float) -> None:
+    def _await_nodes(self, progress: Progress) -> None:
         """Wait until every node listens, and forget those that exit because they were removed from the cluster."""
         for number, process in list(self._nodes.items()):
             try:
-                process.await_listening(deadline)
+                progress.await_listening(process)
             except ServerFailed as error:
                 if NODE_REMOVED_MESSAGE not in str(error).rpartition("\n")[2]:
                     raise
@@ -263,24 +270,25 @@ class LocalCluster:
         """Wait until the router reports a ready leader for every group.
 
         Args:
-            timeout_s: The seconds to wait.
+            timeout_s: The seconds to wait. With ``math.inf``, the wait ends after 30 s without progress.
             all_nodes: Whether to also wait until every node of this object responds to the router.
 
         Raises:
             ClusterError: The timeout elapsed. The message includes the end of each server's log.
         """
-        deadline = time.monotonic() + timeout_s
+        progress = Progress(timeout_s, START_TIMEOUT_S, self._on_progress)
         reason = "the router does not respond"
-        while (remaining_s := deadline - time.monotonic()) > 0:
+        while (remaining_s := progress.deadline - time.monotonic()) > 0:
             try:
-                reason = self._not_ready_reason(self.status(min(remaining_s, 2.0)), all_nodes)
+                reason = self._not_ready_reason(status := self.status(min(remaining_s, 2.0)), all_nodes)
+                progress.note_replay(status)
             except HoldfastError as error:
                 reason = str(error)
             if not reason:
                 return
             time.sleep(0.02)
         tails = "".join(f"\n{p.name}:{p.log_tail()}" for p in self._processes())
-        raise ClusterError(f"not ready after {timeout_s:.0f} s: {reason}{tails}")
+        raise ClusterError(f"not ready after {progress.elapsed_s:.0f} s{progress.stall}: {reason}{tails}")
 
     def _not_ready_reason(self, status: ClusterStatus, all_nodes: bool) -> str:
         leaderless = set(range(self.shape.groups + 1)) - status.leaders().keys()

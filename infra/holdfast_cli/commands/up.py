@@ -89,7 +89,7 @@ def up(
         ratio = 1.0  # Trace everything for the console, but not under a command, which may be a benchmark.
     new_cluster = partial(
         LocalCluster, directory, shape=shape, listen=listen, tls=tls, trace_ratio=ratio, otlp_endpoint=otlp_endpoint,
-        history_size=size,
+        history_size=size, on_progress=note if directory else lambda text: None,
     )  # fmt: skip
     try:
         with _interruptible(), _running(new_cluster()) as cluster, _announced(cluster):
