@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import re
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from heapq import merge
 from itertools import groupby, islice
 from typing import Any, Final, NamedTuple, TypeVar
@@ -49,11 +51,21 @@ async def ordered_locks(
 ) -> tuple[list[LockView], str, list[int]]:
     """Return a page of locks, the cursor of the next page, and the groups that could not be read completely."""
     after_name, after_grants = (None, _parse_age_cursor(cursor)) if by_age else (_parse_name_cursor(cursor), {})
-    results = await _read_groups(
-        groups, lambda group: _first_locks(read, group, Ranking(limit + 1, by_age, after_grants.get(group, after_name)))
-    )
+
+    async def read_first(count: int, group: int) -> tuple[list[_RankedLock], bool]:
+        return await _first_locks(read, group, Ranking(count, by_age, after_grants.get(group, after_name)))
+
+    def merged() -> list[_RankedLock]:
+        return list(islice(merge(*(rows for rows, _ in results.values()), key=lambda row: row.merge_key), limit + 1))
+
+    # Names spread evenly, so a group rarely has more than this share of a page. One that does is read again.
+    share = limit + 1 if by_age or not cursor else min(limit + 1, 3 * limit // (2 * len(groups)) + 16)
+    results = await _read_groups(groups, partial(read_first, share))
+    if crowded := [group for group, count in Counter(row.group for row in merged()).items() if count == share <= limit]:
+        again, _ = await call_each(crowded, partial(read_first, limit + 1))
+        results |= {group: again.get(group, (results[group][0], False)) for group in crowded}
     incomplete = [group for group in groups if group not in results or not results[group][1]]
-    rows = list(islice(merge(*(rows for rows, _ in results.values()), key=lambda row: row.merge_key), limit + 1))
+    rows = merged()
     page = rows[:limit]
     if len(rows) <= limit:
         cursor = ""

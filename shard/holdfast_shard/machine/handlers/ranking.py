@@ -1,7 +1,7 @@
 """A LIST that returns only the first locks by name or by age, so that a router can sort a whole cluster's list.
 
-No index is kept for it, because that would make every acquire more expensive. A read scans as many names as its budget
-allows, and builds views only for those that rank ahead of the best ones so far.
+A read scans as many names as its budget allows, and builds views only for those that rank ahead of the best ones so
+far. A permanent index would make every acquire more expensive, so one exists only while a caller pages by name.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from holdfast_common.protocol.limits import LIST_PAGE_MAX, READ_ROWS_PER_GROUP_R
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import CACHE, Lock, Tenant
-from holdfast_shard.machine.table.sorted_keys import SMALL_SIZE
+from holdfast_shard.machine.table.sorted_keys import SMALL_SIZE, Listing
 
 SCANNED_PER_ROW: Final = 8
 """The number of names or slots that can be compared for the cost of reading one row."""
 ROWS_MAX: Final = READ_ROWS_PER_GROUP_REQUEST_MAX // 4
 """The work after which a scan stops, so that it delays the group's other requests by only a few milliseconds."""
+LISTING_TTL_MS: Final = 60_000
+"""The time after a read for which changes keep a tenant's index of names up to date."""
 
 View = Callable[[Lock, ReadBudget, int], LockView]
 """A function that returns the view of a lock with at most the given number of holders, and charges the budget."""
@@ -42,7 +44,9 @@ def ranked_page(
     if not 0 < ranking.count <= LIST_PAGE_MAX + 1 or any(isinstance(bound, str) == ranking.by_age for bound in bounds):
         return None
     scan = _Scan(lock_table, tenant.number, prefix, ranking, build_view)
-    cursor = scan.run(*start)
+    is_paging = bool(ranking.after) and not ranking.by_age
+    is_indexed = is_paging and _extend_listing(lock_table, tenant.number, budget)
+    cursor = "" if is_indexed and start == (0, "") and scan.read_listing() else scan.run(*start)
     views = scan.trim_to_best()
     budget.rows_left -= scan.rows_used
     # A page has at most one holder per lock, so it stays well below the size limit of a message.
@@ -51,6 +55,23 @@ def ranked_page(
             len(row.metadata) + len(row.process) for row in lock_view.holders
         )
     return RankedPage(views, cursor, lock_table.clock)
+
+
+def _extend_listing(lock_table: LockTable, tenant: int, budget: ReadBudget) -> bool:
+    """Add a bounded number of names to the tenant's index, and return whether it is complete."""
+    listing = lock_table.listings.setdefault(tenant, Listing())
+    listing.expires_at = lock_table.clock + LISTING_TTL_MS
+    (first_slot, lowest), rows_end = listing.missing_from, budget.rows_left - ROWS_MAX
+    for slot in range(first_slot, SLOTS):
+        if locks := lock_table.locks_by_slot[slot].get(tenant):
+            for name in lock_table.name_order.starting_at(tenant, slot, locks, lowest if slot == first_slot else "")[0]:
+                if budget.rows_left == rows_end:
+                    listing.missing_from = (slot, name)
+                    return False
+                listing.keys.add((name, slot))
+                budget.rows_left -= 1
+    listing.missing_from = (SLOTS, "")
+    return True
 
 
 class _Scan:
@@ -72,6 +93,19 @@ class _Scan:
     @property
     def rows_used(self) -> int:
         return self._scanned // SCANNED_PER_ROW
+
+    def read_listing(self) -> bool:
+        """Take the first locks from the index. Return False if rows that no list shows have used up the budget."""
+        lowest = max((self._after, SLOTS), (self._prefix, 0))
+        for name, slot in self._lock_table.listings[self._tenant].keys.starting_at(lowest):
+            is_beyond = not name.startswith(self._prefix) or (self._cutoff_rank and name >= self._cutoff_rank)
+            if is_beyond or len(self._candidates) == self._ranking.count:
+                break
+            if self._scanned >= _SCANNED_MAX:
+                self._candidates.clear()
+                return False
+            self._add_candidate(name, self._lock_table.locks_by_slot[slot][self._tenant][name])
+        return True
 
     def run(self, first_slot: int, after: str) -> str:
         """Scan until the budget is used up, and return the cursor at which to continue, or an empty string."""

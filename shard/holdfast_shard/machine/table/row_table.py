@@ -22,7 +22,7 @@ from .rows import (
     Session,
     Tenant,
 )
-from .sorted_keys import SMALL_SIZE, KeyOrder
+from .sorted_keys import SMALL_SIZE, KeyOrder, Listing
 from .timers import NEVER
 
 Table = dict[int, dict[str, Lock]]
@@ -55,6 +55,8 @@ class RowTable(ClientTable):
         self.locks_by_slot: list[Table] = [_EMPTY_TABLE] * len(_SLOT_NUMBERS)
         self.name_order = KeyOrder()
         """The order of the names in large slots. A hash tag can put any number of names in one slot."""
+        self.listings: dict[int, Listing] = {}
+        """The order of all names of each tenant whose sorted list is being read. Not replicated."""
         self.frees_left = 0
         """The number of expired holds and waiters that the current log entry may still free. The rest are left for the
         next log entry."""
@@ -100,7 +102,18 @@ class RowTable(ClientTable):
             lock = names[name] = Lock(tenant, _SLOT_NUMBERS[slot], name)
             if len(names) > SMALL_SIZE:
                 self.name_order.on_added(tenant.number, slot, names, name)
+            if self.listings:
+                self._update_listing(lock, is_added=True)
         return lock
+
+    def _update_listing(self, lock: Lock, is_added: bool) -> None:
+        listing = self.listings.get(lock.tenant.number)
+        if listing is None:
+            return
+        if listing.expires_at < self.clock:
+            del self.listings[lock.tenant.number]
+        elif (lock.slot, lock.name) < listing.missing_from:
+            (listing.keys.add if is_added else listing.keys.remove)((lock.name, lock.slot))
 
     def ensure_claim_pool(self, tenant: Tenant, key: str) -> Lock:
         """Return the row at which the claims with this key wait, creating it if necessary."""
@@ -130,6 +143,8 @@ class RowTable(ClientTable):
         table = self.locks_by_slot[lock.slot]
         names = table[lock.tenant.number]
         del names[lock.name]
+        if self.listings:
+            self._update_listing(lock, is_added=False)
         if not names:
             del table[lock.tenant.number]
         elif len(names) >= SMALL_SIZE:

@@ -16,7 +16,7 @@ _PAGE_MAX: Final = 1024
 
 
 class SortedKeys:
-    """A sorted set of strings or bytes. It is divided into pages, so that a change moves only a few keys."""
+    """A sorted set of comparable keys. It is divided into pages, so that a change moves only a few keys."""
 
     __slots__ = ("_bounds", "_pages")
 
@@ -52,6 +52,16 @@ class SortedKeys:
 
     def _find_page(self, key: Any) -> int:
         return bisect_right(self._bounds, key, 1) - 1
+
+
+class Listing:
+    """The (name, slot) pairs of a tenant's locks in sorted order. Reads build it in steps, in the order of slots."""
+
+    def __init__(self) -> None:
+        self.keys = SortedKeys([("", 0)])  # This key matches no lock, and keeps the set from becoming empty.
+        self.missing_from = (0, "")
+        """The first (slot, name) that the keys do not cover yet."""
+        self.expires_at = 0
 
 
 class KeyOrder:
