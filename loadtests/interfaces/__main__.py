@@ -49,14 +49,14 @@ from .loads import (
     Load,
     loads_of,
 )
-from .services import Build, Layout, Service, holdfast_clusters, peer_service
+from .services import Build, Layout, Service, holdfast_clusters, service_of
 from .tables import CONDITIONS_TITLE, HEADLINE_SAMPLES, Series, cost_table, gain_table
 from .turns import Sample, measure
 
 DURATION_FACTORS = {CYCLE: 1.0, READ: 0.5, POLL: 0.5, RENEWAL: 2.0}
 """The duration of a measurement of each operation, as a multiple of ``--seconds``."""
 PEERS: dict[str, type[Peer]] = {ETCD: Etcd, ZOOKEEPER: ZooKeeper, REDIS: RedisInMemory}
-WARM_UP_SAMPLES_MAX = 6
+WARM_UP_SAMPLES_MAX = 20
 """The longest warm-up of ZooKeeper, as a multiple of ``--headline``, so that a trial run stays short."""
 
 
@@ -148,7 +148,7 @@ class Run:
         self.failures = 0
 
     def _start(self, name: str, stack: ExitStack) -> Service:
-        return stack.enter_context(peer_service(PEERS[name], self._builds[0].program))
+        return service_of(stack.enter_context(PEERS[name]()), self._builds[0].program)
 
     def _warm_zookeeper(self, stack: ExitStack, headline_s: float) -> Service:
         """Start the servers for all rounds, because their JIT compilers need a long warm-up."""

@@ -137,17 +137,15 @@ def holdfast_clusters(builds: Sequence[Build], layouts: Collection[Layout]) -> I
         yield {layout: [cluster.wait_for_service() for cluster in each] for layout, each in clusters.items()}
 
 
-@contextlib.contextmanager
-def peer_service(peer_type: type[Peer], program: Path) -> Iterator[Service]:
-    """Start another lock service. Its clients call the servers that favour it, such as etcd's leader."""
-    lean = next(kind for kind in peer_type.kinds if kind.shape is Shape.PROGRAM)
-    with peer_type() as peer:
-        yield Service(
-            program,
-            lambda protocol: [f"127.0.0.1:{port}" for port in peer.target(lean)["ports"]],
-            {},
-            [],
-            peer.pids(),
-            peer.log_entries,
-            peer.version(),
-        )
+def service_of(peer: Peer, program: Path) -> Service:
+    """Describe another lock service. Its clients call the servers that favour it, such as etcd's leader."""
+    lean = next(kind for kind in peer.kinds if kind.shape is Shape.PROGRAM)
+    return Service(
+        program,
+        lambda protocol: [f"127.0.0.1:{port}" for port in peer.target(lean)["ports"]],
+        {},
+        [],
+        peer.pids(),
+        peer.log_entries,
+        peer.version(),
+    )

@@ -1,18 +1,16 @@
-"""Measure a node's memory and the CPU time of its restart, with full Raft logs and with many held locks.
+"""Measure the worst restart of a used node, beside a new node and etcd.
 
-Each build gets a cluster of one node, because every replica has the same log and state. The builds restart in turns.
+Each build gets a cluster of one node, because every replica has the same log and state.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
-import re
-import statistics
+import shutil
+import signal
+import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
 
@@ -21,28 +19,16 @@ import uvloop
 from rich.table import Table
 
 from holdfast.cluster import LocalCluster, Shape
-from holdfast_common.protocol.frames import Options
-from loadtests.harness.cpu import cpu_s
 from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.used import NODE, TIMEOUT_S, WorstMoments, data_of, held_locks, hold_locks
+from loadtests.harness.workers import RunFailed
 
-from .filler import Filler
+from .etcd_restart import etcd_row
+from .long_logs import Lengths, journal_bytes, lengthen, longest_logs
+from .restart_costs import MIB, Cost, Row, median_cost, peak_mib
 
-TIMEOUT_S = 300.0
-LOCKS_PER_BATCH = 500
-PADDING = dict.fromkeys(range(8), Options(cursor="x" * 16_000))
-"""The options of a batch that adds an eighth of a MiB to a log, and nothing to the state."""
-
-
-class Row(msgspec.Struct, frozen=True):
-    state: str
-    build: str
-    filling_mib: float
-    """The node's peak memory before its first restart."""
-    restart_mib: float
-    restart_cpu_s: float
-    """The median CPU time from the start of the process until it has applied its logs."""
-    cpu_ratio: float
-    """``restart_cpu_s`` as a multiple of the first build's."""
+REAL_CALLS_MAX = 150_000
+"""The real calls that must bring every group to a snapshot. Otherwise their entries are appended instead."""
 
 
 class Restarts(msgspec.Struct, frozen=True):
@@ -50,93 +36,96 @@ class Restarts(msgspec.Struct, frozen=True):
 
     @property
     def table(self) -> Table:
-        builds = len({row.build for row in self.rows}) > 1
-        table = table_of("Memory and restart of a node", ["state", "build"][: 1 + builds])
-        numbers(table, ("peak MiB: running", "restarting", "CPU seconds to restart", "ratio")[: 3 + builds])
+        table = table_of("Worst restart of a node", ["build", "calls"])
+        numbers(table, ("held locks", "groups", "entries after snapshots", "journal MiB"))
+        numbers(table, ("CPU s: new", "used", "used / new", "s until ready: new", "used"))
+        numbers(table, ("peak MiB: running", "restarting"))
         for row in self.rows:
-            cells = (f"{row.filling_mib:,.0f}", f"{row.restart_mib:,.0f}", f"{row.restart_cpu_s:.1f}")
-            table.add_row(*[row.state, row.build][: 1 + builds], *(*cells, f"{row.cpu_ratio:.2f}")[: 3 + builds])
+            new, used = row.new, row.used
+            sizes = row.locks, row.groups, row.entries, row.journal_mib
+            times = new.cpu_s, used.cpu_s, used.cpu_s / new.cpu_s, new.ready_s, used.ready_s
+            table.add_row(
+                row.build,
+                "appended" if row.is_appended else "real",
+                *(f"{size:,.0f}" for size in sizes),
+                *(f"{each:.2f}" for each in times),
+                *(f"{mib:,.0f}" for mib in (row.running_mib, used.peak_mib)),
+            )
         return table
 
 
-@contextmanager
-def _using(build: str) -> Iterator[None]:
-    """Make the servers that start in the block run a build, which is given as its PYTHONPATH."""
-    with mock.patch.dict(os.environ, {"PYTHONPATH": build} if build else {}):
-        yield
+def _save(cluster: LocalCluster, name: str) -> Path:
+    """Copy the files that a crash of the node would leave now."""
+    cluster.kill(NODE, signal.SIGSTOP)
+    try:
+        return Path(shutil.copytree(data_of(cluster), cluster.directory / name, ignore=_history))
+    finally:
+        cluster.kill(NODE, signal.SIGCONT)
 
 
-def _peak_mib(cluster: LocalCluster) -> float:
-    status = Path(f"/proc/{cluster.nodes[1].pid}/status").read_text()
-    return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
+def _history(folder: str, names: list[str]) -> list[str]:
+    """Return the recorder's files, which keep changing while the node is suspended."""
+    return [name for name in names if name.startswith("history")]
 
 
-async def _fill_logs(mib: int, cluster: LocalCluster) -> None:
-    async with Filler(cluster) as filler:
-        for _ in range(8 * mib):
-            await asyncio.gather(*(filler.acquire(group, [name] * 8, PADDING) for group, name in filler.names.items()))
-
-
-async def _hold_locks(count: int, cluster: LocalCluster) -> None:
-    """Acquire the locks, and fill the log until a snapshot has all of them."""
-    async with Filler(cluster) as filler, Filler(cluster) as padder:  # A client may have at most a million leases.
-        await padder.acquire(1, [padder.names[1]], {})
-        for start in range(1, count, LOCKS_PER_BATCH):
-            await filler.acquire(
-                1, [f"orders/{at:013d}" for at in range(start, min(start + LOCKS_PER_BATCH, count))], {}
-            )
-        filled_index, deadline = _applied(cluster)[1], time.monotonic() + TIMEOUT_S
-        while _snapshot_index(cluster) < filled_index:
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"the node has written no snapshot in {TIMEOUT_S:g} s")
-            is_writing = any(cluster.directory.glob("node-*/snapshot-1-*.tmp"))
-            await (asyncio.sleep(0.1) if is_writing else padder.acquire(1, [padder.names[1]] * 8, PADDING))
-
-
-def _snapshot_index(cluster: LocalCluster) -> int:
-    files = cluster.directory.glob("node-*/snapshot-1-*.snap")
-    return max((int(file.stem.rpartition("-")[2], 16) for file in files), default=0)
-
-
-def _applied(cluster: LocalCluster) -> dict[int, int]:
-    return {replica.group: replica.applied for node in cluster.status(TIMEOUT_S).nodes for replica in node.groups}
-
-
-def _restart(cluster: LocalCluster, build: str) -> tuple[float, float]:
-    """Kill and start the node. Return its CPU time and peak memory once it leads all groups again."""
-    with _using(build):
-        cluster.restart(1, TIMEOUT_S)
+def _restart(cluster: LocalCluster, saved: Path, locks: int) -> Cost:
+    """Kill the node, and start it on a copy of ``saved``, because a start may take snapshots that help the next."""
+    cluster.kill(NODE)
+    shutil.rmtree(data_of(cluster))
+    shutil.copytree(saved, data_of(cluster))
+    os.sync()
+    cluster.restart_router(TIMEOUT_S)  # The old one knows later terms, and has backed off from the node.
+    began = time.monotonic()
+    cluster.restart(NODE, TIMEOUT_S)
     cluster.ready(TIMEOUT_S)
-    return cpu_s(cluster.nodes[1].pid), _peak_mib(cluster)
+    cost = Cost.of(cluster.nodes[NODE].pid, began)
+    if (held := held_locks(cluster)) != locks:
+        raise RunFailed(f"the restarted node must hold {locks:,} locks, got {held:,}")
+    return cost
 
 
-def _measure(
-    state: str,
-    groups: int,
-    fill: Callable[[LocalCluster], Coroutine[None, None, None]],
-    builds: list[str],
-    repetitions: int,
-) -> list[Row]:
-    with ExitStack() as stack:
-        clusters = [LocalCluster(shape=Shape(1, groups, 1)) for _ in builds]
-        for cluster, build in zip(clusters, builds, strict=True):
-            with _using(build):
-                stack.enter_context(cluster)
-            uvloop.run(fill(cluster))
-        peaks = list(map(_peak_mib, clusters))
-        turns = [list(map(_restart, clusters, builds)) for _ in range(repetitions)]
-    seconds = [statistics.median(turn[at][0] for turn in turns) for at in range(len(builds))]
-    return [
-        Row(state, build, peaks[at], max(turn[at][1] for turn in turns), seconds[at], seconds[at] / seconds[0])
-        for at, build in enumerate(builds)
-    ]
+def _row(build: str, groups: int, locks: int, log_mib: int, repetitions: int) -> Row:
+    with (
+        mock.patch.dict(os.environ, {"PYTHONPATH": build} if build else {}),
+        LocalCluster(shape=Shape(1, groups, 1)) as cluster,
+    ):
+        new = _save(cluster, "new")
+        uvloop.run(hold_locks(cluster, locks))
+        worst = None if log_mib else uvloop.run(WorstMoments().reach(cluster, REAL_CALLS_MAX))
+        used, running_mib = _save(cluster, "used"), peak_mib(cluster.nodes[NODE].pid)
+        if worst:
+            entries = worst.backlog
+        else:
+            lengths = Lengths(groups * log_mib * MIB) if log_mib else uvloop.run(longest_logs(cluster))
+            cluster.kill(NODE)
+            entries = lengthen(used, lengths)
+        return Row(
+            Path(build).name or "this build",
+            locks,
+            groups,
+            entries,
+            journal_bytes(used) / MIB,
+            running_mib,
+            used=median_cost(lambda: _restart(cluster, used, locks), repetitions),
+            new=median_cost(lambda: _restart(cluster, new, 0), repetitions),
+            is_appended=not worst,
+        )
 
 
-def restart(builds: list[str], groups: int, log_mib: int, count: int, repetitions: int) -> Restarts:
-    """Measure ``groups`` logs that have received ``log_mib`` each, and one group with ``count`` locks."""
+def restart(
+    builds: Sequence[str], groups: Sequence[int], counts: Sequence[int], log_mib: int, repetitions: int, *, etcd: bool
+) -> Restarts:
+    """Measure each count of locks with the first number of groups, and the first count with the other numbers."""
     rows = []
-    if log_mib:
-        rows += _measure(f"{groups} logs of {log_mib} MiB", groups, partial(_fill_logs, log_mib), builds, repetitions)
-    if count:
-        rows += _measure(f"{count:,} held locks", 1, partial(_hold_locks, count), builds, repetitions)
+
+    def add(row: Row) -> None:
+        rows.append(row)
+        print(row, file=sys.stderr, flush=True)
+
+    for at, locks in enumerate(counts):
+        for number in groups[:1] if at else groups:
+            for build in builds:
+                add(_row(build, number, locks, log_mib, repetitions))
+        if etcd:
+            add(etcd_row(locks, repetitions))
     return Restarts(rows)

@@ -14,7 +14,6 @@ from loadtests.harness.servers import Server
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target, lean_kind
 
-MEMBERS = 3
 CALL_TIMEOUT_S = 30.0
 FAIL_OVER_CALL_TIMEOUT_S = 0.2
 """The call timeout during failovers. It is short, so that a lost call lengthens the measured gap by at most 0.2 s."""
@@ -28,6 +27,7 @@ LEAN = lean_kind("etcd")
 class Etcd(Peer):
     name = "etcd"
     title = "etcd, 3 members"
+    members = 3
     kinds = (LEAN, TRANSACTION, LOCK_SERVICE, ALONE)
     fails_over = Kind("transaction, any member", "etcd_transaction", needs=NEEDS, waits=False)
 
@@ -37,11 +37,11 @@ class Etcd(Peer):
         return "" if shutil.which("etcd") else advice
 
     def start(self) -> None:
-        ports = free_ports(2 * MEMBERS, reserve=True)
-        self._clients, links = ports[:MEMBERS], [f"127.0.0.1:{port}" for port in ports[MEMBERS:]]
+        ports = free_ports(2 * self.members, reserve=True)
+        self._clients, links = ports[: self.members], [f"127.0.0.1:{port}" for port in ports[self.members :]]
         places = [self._place(number, link) for number, link in enumerate(links)]
         members = ",".join(f"m{number}=http://{advertised}" for number, (_, advertised) in enumerate(places))
-        self.servers = [self._member(number, links[number], *places[number], members) for number in range(MEMBERS)]
+        self.servers = [self._member(number, links[number], *places[number], members) for number in range(self.members)]
         for server in self.servers:
             server.start()
         self.await_serving()
