@@ -46,6 +46,7 @@ def main() -> int:
     parser.add_argument(
         "--in-pool", type=InPool, choices=list(InPool), help="clients in a second pool (default: decided by the seed)"
     )
+    parser.add_argument("--new", action="store_true", help="begin at once with a new cluster, instead of a used one")
     add_network_options(parser, round_trip_ms=0, megabits=0)
     options = parser.parse_args()
     if not 1 <= options.processes <= PROCESSES_MAX:
@@ -67,6 +68,7 @@ def main() -> int:
         megabits=options.megabits,
         in_pool=options.in_pool or random.Random(f"{options.seed}/pool").choice(list(InPool)),
         processes=options.processes,
+        is_used=not options.new,
     )
     console = Console(stderr=True)
     console.print(f"seed {plan.seed}, {options.minutes:g} minutes, second pool: {plan.in_pool}, in {directory}")

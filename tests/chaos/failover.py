@@ -1,8 +1,9 @@
 """Measures how long grants are interrupted when nodes die or are disconnected, using many clients in one process.
 
 Run it with ``python -m tests.chaos.failover --rounds 10 --fault kill``. It injects one fault at a time into the leader
-of each group in turn, and checks the history as a full chaos run does. It prints one JSON object for each kind of
-fault, and a table to standard error.
+of each group in turn, and checks the history as a full chaos run does. The cluster has Deploy's groups and a thousand
+held locks, and calls bring it to its worst moment for a restart before each fault. It prints one JSON object for each
+kind of fault, and tables to standard error.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ import statistics
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 import holdfast
-from holdfast.cluster import LocalCluster
+from holdfast.cluster import LocalCluster, Shape
 from holdfast.errors import HoldfastError
-from loadtests.harness.leaders import leader_of
-from loadtests.harness.tables import numbers, show, table_of
+from loadtests.harness.leaders import DEPLOY_GROUPS, leader_of
+from loadtests.harness.tables import facts, numbers, show, table_of
+from loadtests.harness.used import HELD, WorstMoments, held_locks, use
 
 from .cluster import ChaosCluster
 from .events import now
@@ -31,6 +34,7 @@ from .judge import violations
 from .link_faults import both_ways, deaf, unheard
 from .network import Network
 from .recorder import Recorder, Wish
+from .scene import READY_S
 
 CONNECTIONS = 8
 CHECKED = 0.05
@@ -43,6 +47,8 @@ class Report:
     history: History = field(default_factory=History)
     instants: list[float] = field(default_factory=list)
     """The time at which each fault was injected."""
+    outages: list[float] = field(default_factory=list)
+    """The time from each kill of all nodes until every group served again."""
     began: float = 0.0
     ended: float = 0.0
 
@@ -54,17 +60,6 @@ class Report:
 
     def violations(self) -> list[str]:
         return violations(self.history)
-
-    def summary(self) -> dict[str, object]:
-        gaps = self.gaps()
-        return {
-            "grants": self.history.grants(),
-            "faults": len(self.instants),
-            "gap_median_s": round(statistics.median(gaps), 3) if gaps else None,
-            "gap_max_s": round(max(gaps), 3) if gaps else None,
-            "violations": self.violations(),
-            "errors": dict(self.errors()),
-        }
 
 
 Fault = Callable[[LocalCluster, Report, int], Awaitable[None]]
@@ -90,11 +85,19 @@ async def _cycle(
 
 
 async def run(
-    cluster: LocalCluster, fault: Fault, *, rounds: int, clients: int = 64, names: int = 500, pause_s: float = 0.0
+    cluster: LocalCluster,
+    fault: Fault,
+    *,
+    rounds: int,
+    clients: int = 64,
+    names: int = 500,
+    pause_s: float = 0.0,
+    first: int = 0,
 ) -> Report:
     """Inject ``fault`` repeatedly under load, then stop the load and wait for all clients to finish.
 
-    ``pause_s`` is the average time for which each client pauses between two locks.
+    ``pause_s`` is the average time for which each client pauses between two locks. ``first`` is the number of the
+    first round.
     """
     report = Report()
     stopping = asyncio.Event()
@@ -108,7 +111,7 @@ async def run(
     ]
     try:
         await asyncio.sleep(1.0)
-        for number in range(rounds):
+        for number in range(first, first + rounds):
             await fault(cluster, report, number)
     finally:
         stopping.set()
@@ -165,10 +168,10 @@ async def kill_all(cluster: LocalCluster, report: Report, number: int) -> None:
     report.instants.append(now())
     for node in cluster.nodes:
         cluster.kill(node)
-    for node in cluster.nodes:
-        await asyncio.to_thread(cluster.restart, node)
-    await _ready(cluster)
-    await asyncio.sleep(0.5)
+    await asyncio.gather(*(asyncio.to_thread(cluster.restart, node, READY_S) for node in cluster.nodes))
+    await asyncio.to_thread(cluster.ready, READY_S)
+    report.outages.append(now() - report.instants[-1])
+    await asyncio.sleep(1.0)
 
 
 def cutting(links: Callable[[int, int], list[tuple[int, int]]]) -> Fault:
@@ -206,6 +209,29 @@ TITLES = {
 }
 
 
+async def _rounds(
+    cluster: ChaosCluster, worst: WorstMoments, fault: Fault, options: argparse.Namespace
+) -> list[Report]:
+    reports = []
+    for number in range(options.rounds):
+        await asyncio.to_thread(cluster.await_caught_up, READY_S)
+        await worst.reach(cluster)
+        reports.append(await run(cluster, fault, rounds=1, first=number, clients=options.clients, names=options.names))
+    return reports
+
+
+def _summary(reports: list[Report]) -> dict[str, Any]:
+    gaps = [gap for report in reports for gap in report.gaps()]
+    return {
+        "grants": sum(report.history.grants() for report in reports),
+        "faults": sum(len(report.instants) for report in reports),
+        "gap_median_s": round(statistics.median(gaps), 3) if gaps else None,
+        "gap_max_s": round(max(gaps), 3) if gaps else None,
+        "violations": [violation for report in reports for violation in report.violations()],
+        "errors": sum((report.errors() for report in reports), Counter[str]()),
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=10)
@@ -215,19 +241,24 @@ def main() -> None:
     options = parser.parse_args()
     table = table_of(f"Longest time without a grant to any of {options.clients} callers", ["fault"])
     numbers(table, ("rounds", "grants", "errors", "violations", "gap: median s", "max s"))
-    load = {"rounds": options.rounds, "clients": options.clients, "names": options.names}
-    failed = False
-    for name in options.fault:
-        with ChaosCluster(links=Network(3) if name in CUTS else None) as cluster:
-            report = asyncio.run(run(cluster, (FAULTS | CUTS)[name], **load))
-            diverged = cluster.status().diverged()
-        summary = report.summary()
-        print(json.dumps({"fault": name, **summary, "diverged": diverged}, indent=1), flush=True)
-        broken = len(summary["violations"]) + len(diverged)
-        counts = (f"{count:,}" for count in (options.rounds, summary["grants"], report.errors().total(), broken))
-        table.add_row(TITLES[name], *counts, str(summary["gap_median_s"]), str(summary["gap_max_s"]))
-        failed = failed or broken > 0
-    show(table, stderr=True)
+    failed, outages = False, []
+    links = Network(3) if CUTS.keys() & options.fault else None
+    with ChaosCluster(shape=Shape(groups=DEPLOY_GROUPS), links=links) as cluster:
+        worst = asyncio.run(use(cluster))
+        for name in options.fault:
+            reports = asyncio.run(_rounds(cluster, worst, (FAULTS | CUTS)[name], options))
+            summary, diverged = _summary(reports), cluster.status().diverged()
+            if (held := held_locks(cluster)) < HELD:
+                summary["violations"].append(f"the cluster must still hold {HELD:,} locks, got {held:,}")
+            print(json.dumps({"fault": name, **summary, "diverged": diverged}, indent=1), flush=True)
+            broken = len(summary["violations"]) + len(diverged)
+            counts = (f"{count:,}" for count in (options.rounds, summary["grants"], summary["errors"].total(), broken))
+            table.add_row(TITLES[name], *counts, str(summary["gap_median_s"]), str(summary["gap_max_s"]))
+            outages += [seconds for report in reports for seconds in report.outages]
+            failed = failed or broken > 0
+    title = f"Time from kill -9 of all used nodes until all {DEPLOY_GROUPS} groups serve, with {HELD:,} held locks"
+    times = {"median": statistics.median(outages), "longest": max(outages)} if outages else {}
+    show(table, facts(title, {name: f"{seconds:.2f} s" for name, seconds in times.items()}), stderr=True)
     raise SystemExit(failed)
 
 

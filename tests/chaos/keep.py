@@ -28,6 +28,7 @@ def keep(plan: Plan, report: Report) -> None:
         "megabits": plan.megabits,
         "in_pool": plan.in_pool,
         "processes": plan.processes,
+        "is_used": plan.is_used,
         "faults": msgspec.to_builtins(report.spans),
     }
     (plan.directory / "faults.json").write_text(json.dumps(schedule, indent=1))

@@ -20,6 +20,7 @@ from holdfast.cluster import ClusterError, ClusterStatus
 from holdfast.errors import HoldfastError
 from loadtests.floods.line import Tally
 from loadtests.harness.relays import Relays
+from loadtests.harness.used import use
 
 from .agents import Agent, AgentFailed
 from .changes import create_pool_with_tenant
@@ -91,6 +92,8 @@ class Plan:
     in_pool: InPool = InPool.NONE
     processes: int = 1
     """The number of nodes of each machine, and of processes of each router."""
+    is_used: bool = False
+    """Whether calls first bring the default pool to its worst moment for a restart."""
 
 
 @dataclass(slots=True)
@@ -131,6 +134,8 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     clients = plan.directory / "clients"
     clients.mkdir(parents=True)
     with cluster, ExitStack() as running:
+        if plan.is_used:
+            asyncio.run(use(cluster))
         if isinstance(cluster.links, Relays):
             _shape(cluster.links, plan)
         steady_key = _place_tenants(cluster, plan.in_pool)
