@@ -21,6 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
+from rich.table import Table
 
 from holdfast.cluster import ClusterError
 from holdfast.errors import HoldfastError
@@ -38,7 +39,6 @@ from . import plan
 from .aging import rounds
 from .aging import verdict as aging
 from .cluster import SoakCluster
-from .growth import MIB
 from .verdict import Check, Course, all_growths, checks
 
 USERS_FILE = Path(__file__).with_name("users.py")
@@ -48,7 +48,7 @@ COURSE = "course.json"
 def run(options: argparse.Namespace, out: Path) -> None:
     """Run the soak, and write its results and the servers' logs to ``out``."""
     course = Course(options.operations)
-    with SoakCluster(options.segment_mib * MIB) as cluster, local_agent(cluster) as (agent, agent_url):
+    with SoakCluster() as cluster, local_agent(cluster) as (agent, agent_url):
         asyncio.run(add_pools(cluster, plan.POOLS))
 
         def meanwhile(monitor: Monitor) -> None:
@@ -97,6 +97,18 @@ def judge(out: Path) -> bool:
     )
 
 
+def _memory_table(results: aging.Results) -> Table:
+    table = table_of("Memory in the second half of the run, in MiB", ["process"])
+    numbers(table, ["last peak", "rise of the peak", "last live", "rise of live", "allowed rise", "most garbage"])
+    rises = {(each.process, each.resource): each for each in aging.rises(results.rounds)}
+    for process in dict.fromkeys(process for process, _ in rises):
+        peak, live = rises[process, "memory"], rises[process, "live"]
+        garbage = max(each.used[process].garbage for each in aging.second_half(results.rounds))
+        values = peak.last, peak.rise, live.last, live.rise, live.allowed, garbage
+        table.add_row(process, *(f"{value:z,.1f}" for value in values))
+    return table
+
+
 def check_aging(out: Path) -> bool:
     """Print the verdict on the aging soak in ``out``, and return whether it has passed."""
     results = msgspec.json.decode((out / aging.RESULTS).read_bytes(), type=aging.Results)
@@ -104,7 +116,11 @@ def check_aging(out: Path) -> bool:
     numbers(table, ["last", "rise", "allowed rise"])
     for process, resource, *values in aging.rises(results.rounds):
         table.add_row(process, resource, *(f"{value:z,.1f}" for value in values))
-    show(table)
+    types = table_of("Python objects that grew most in the second half of the run", ["process", "type"])
+    numbers(types, ["rise in KiB"])
+    for process, kind, rise in aging.growing_types(results.rounds):
+        types.add_row(process, kind, f"{rise / 1024:,.0f}")
+    show(_memory_table(results), table, types)
     return _show_checks("Checks of an aging soak", aging.checks(results))
 
 
@@ -125,7 +141,7 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     add("--operations", type=int, default=plan.OPERATIONS, help="fewest operations that pass (default: %(default)s)")
     add("--rate", type=float, default=10.0, help="speed of all users; 10 asks for about 3,400 operations per second")
     add("--connections", type=int, help="age the cluster with this many connections, instead of running Locust")
-    add("--segment-mib", type=int, default=plan.SEGMENT_MIB, help="size of a journal segment (default: %(default)s)")
+    add("--segment-mib", type=int, help="has no effect, because the nodes always have their usual logs")
     add("--out", type=Path, help="directory for the results (default: a new one in load-reports/)")
     add("--again", type=Path, metavar="DIRECTORY", help="run nothing, and judge the results of an earlier soak")
     return parser.parse_args(words)
@@ -139,7 +155,7 @@ def main() -> int:
             (out / aging.RESULTS).unlink(missing_ok=True)
             if options.connections:
                 print(f"The soak opens {options.connections:,} connections, and writes to {out}.", flush=True)
-                rounds.run(options.connections, options.segment_mib * MIB, out.absolute())
+                rounds.run(options.connections, out.absolute())
             else:
                 print(f"The soak takes {options.seconds} s, and writes to {out}.", flush=True)
                 run(options, out.absolute())

@@ -20,7 +20,6 @@ from loadtests.locust.monitor import Monitor, Watched
 
 from .verdict import History
 
-SMALL_SEGMENTS_NODE = Path(__file__).parents[1] / "harness" / "small_segments_node.py"
 DOWN_S = 5.0
 """The time between the kill and the start of the replacement, in which the cluster must serve without the node."""
 TIMEOUT_S = 120.0
@@ -29,14 +28,8 @@ SAMPLED_TENANTS = 20
 
 
 class SoakCluster(LocalCluster):
-    """A local cluster whose journals have segments of ``segment_bytes``."""
-
-    def __init__(self, segment_bytes: int, *, tls: bool = False, trace_ratio: float | None = None) -> None:
+    def __init__(self, *, tls: bool = False, trace_ratio: float | None = None) -> None:
         super().__init__(history_size="1GiB", tls=tls, trace_ratio=trace_ratio)
-        self._segment_bytes = segment_bytes
-
-    def node_prefix(self, number: int) -> list[str]:
-        return [sys.executable, str(SMALL_SEGMENTS_NODE), str(self._segment_bytes)]
 
     def watched(self) -> list[Watched]:
         """Return the running servers with their files, and the nodes' recorders. Raises ``ClusterError``."""

@@ -32,7 +32,7 @@ class Resource(NamedTuple):
 RESOURCES: Final = (
     Resource("memory", "MiB", MIB, 8),
     Resource("descriptors", "", 1, 3),
-    # The peaks depend on how the snapshots of the groups fall relative to each other, and each frees up to 16 MiB.
+    # The peaks depend on how the snapshots of the groups fall relative to each other.
     Resource("journal", "MiB", MIB, 16),
     Resource("files", "MiB", MIB, 2),
 )

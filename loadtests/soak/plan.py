@@ -33,6 +33,4 @@ REPLACED_AT: Final = 0.15
 """The fraction of the run after which a node is killed. The processes have settled again before they are compared."""
 HISTORY_AT: Final = 0.9
 """The fraction of the run after which the history is read. At the end, Locust deletes the tenants and their history."""
-SEGMENT_MIB: Final = 4
-"""The size of a journal segment. With the usual 64 MiB, a journal grows for most of the run before it first shrinks."""
 AGENT_VARIABLE: Final = "SOAK_AGENT_URL"

@@ -44,6 +44,7 @@ LEVEL: dict[str, tuple[str, str, Curve]] = {
 GROWING: dict[str, tuple[str, str, Curve]] = {
     "120 bytes for each connection": ("router", "memory", lambda count: 4000 + count * 120 / 2**20),
     "leak that begins late": ("agent", "memory", lambda count: max(count - 85_000, 0) / 1000),
+    "leak into memory that was free": ("router", "live", lambda count: 80 + count / 5000),
     "one export in each round": ("node 2", "memory", lambda count: 3 * count / 5000),
     "one descriptor in each round": ("router", "descriptors", lambda count: count // 5000),
     "one thread in each round": ("recorder 1", "threads", lambda count: count // 5000),
@@ -91,3 +92,4 @@ def test_short_run_serves_every_use_and_fails_for_its_length(tmp_path: Path) -> 
     assert results.troubles == []
     assert results.rounds[-1].served.keys() == set(map(" ".join, USES))
     assert {"router", "node 3", "recorder 3", "agent"} <= results.rounds[-1].used.keys()
+    assert all(0 < each.live < each.memory and each.types for each in results.rounds[-1].used.values())

@@ -22,8 +22,8 @@ PAUSE_S: Final = 2.0
 
 
 class AgingCluster(SoakCluster):
-    def __init__(self, segment_bytes: int) -> None:
-        super().__init__(segment_bytes, tls=True, trace_ratio=0.01)
+    def __init__(self) -> None:
+        super().__init__(tls=True, trace_ratio=0.01)
         self._metrics_ports = free_ports(3, reserve=True)
 
     def node_arguments(self, number: int) -> list[str]:

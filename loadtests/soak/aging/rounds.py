@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
+import tempfile
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -24,31 +25,36 @@ from loadtests.soak.growth import MIB
 
 from .cluster import AgingCluster
 from .collector import STATES, Collector
+from .heaps import Heaps
 from .tenants import Tenants
 from .turnover import Turnover
-from .verdict import RESULTS, Results, Round, Usage
+from .verdict import RESULTS, Results, Round, Usage, middle_of
 from .wire import Endpoint
 
 ROUND_CONNECTIONS: Final = 5000
 ROUNDS_MIN: Final = 4
+CONNECTIONS_PER_S_MAX: Final = 80
+"""The highest mean rate. It lets the servers' ten-minute retention periods fill in the first half of the shortest
+run. At a constant rate, the state that they retain then stays level."""
 REST_S: Final = 3.0
 """The time that the servers get to close their ends of the connections."""
 
 
-def run(connections: int, segment_bytes: int, out: Path) -> None:
+def run(connections: int, out: Path) -> None:
     """Run the soak, and write its results and the servers' logs to ``out``."""
     out.mkdir(parents=True, exist_ok=True)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     results, collector = Results(connections), Collector()
     with (
-        mock.patch.dict(os.environ, collector.environment),
-        AgingCluster(segment_bytes) as cluster,
+        tempfile.TemporaryDirectory(prefix="holdfast-", dir="/tmp") as probes,  # A socket's path must be short.
+        mock.patch.dict(os.environ, collector.environment | (heaps := Heaps(Path(probes))).environment),
+        AgingCluster() as cluster,
         local_agent(cluster) as (agent, agent_url),
     ):
         pids = {server.name: server.pid for server in cluster.watched()} | {"agent": agent.pid}
         try:
-            uvloop.run(_Aging(cluster, collector, pids, results).run(agent_url))
+            uvloop.run(_Aging(cluster, collector, heaps, pids, results).run(agent_url))
         except (HoldfastError, OSError, psutil.Error) as error:
             results.troubles.append(f"the load ended with {error!r}")
         finally:
@@ -58,8 +64,10 @@ def run(connections: int, segment_bytes: int, out: Path) -> None:
 
 
 class _Aging:
-    def __init__(self, cluster: AgingCluster, collector: Collector, pids: dict[str, int], results: Results) -> None:
-        self._cluster, self._collector, self._results = cluster, collector, results
+    def __init__(
+        self, cluster: AgingCluster, collector: Collector, heaps: Heaps, pids: dict[str, int], results: Results
+    ) -> None:
+        self._cluster, self._collector, self._heaps, self._results = cluster, collector, heaps, results
         self._processes = {name: psutil.Process(pid) for name, pid in pids.items()}
 
     async def run(self, agent_url: str) -> None:
@@ -83,13 +91,16 @@ class _Aging:
         results.failed, results.last_errors = turnover.failed, turnover.last_errors
         rounds = max(results.connections // ROUND_CONNECTIONS, ROUNDS_MIN)
         for number in range(rounds):
+            ends = time.monotonic() + results.connections / rounds / CONNECTIONS_PER_S_MAX
             for step, state in enumerate(STATES):
                 await self._collector.become(state)
                 total = results.connections * (number * len(STATES) + step + 1) // (rounds * len(STATES))
                 await asyncio.gather(turnover.advance(total), self._change(number, step, tenants))
             await turnover.end_all()
             await asyncio.sleep(REST_S)
-            self._measure(dict(turnover.served))
+            with_types = number in (middle_of(rounds), rounds - 1)
+            await asyncio.to_thread(self._measure, dict(turnover.served), with_types=with_types)
+            await asyncio.sleep(ends - time.monotonic())
 
     async def _change(self, number: int, step: int, tenants: Tenants) -> None:
         """Make the changes of one step of round ``number``. In the first step, the connections are still opening."""
@@ -105,11 +116,12 @@ class _Aging:
             group = number % (cluster.shape.groups + 1)
             self._results.leader_changes += await asyncio.to_thread(cluster.pause_leader, group)
 
-    def _measure(self, served: dict[str, int]) -> None:
-        used = {
-            name: Usage(_take_peak_bytes(process) / MIB, process.num_fds(), process.num_threads())
-            for name, process in self._processes.items()
-        }
+    def _measure(self, served: dict[str, int], *, with_types: bool) -> None:
+        used = {}
+        for name, process in self._processes.items():
+            counts = _take_peak_bytes(process) / MIB, process.num_fds(), process.num_threads()
+            heap = self._heaps.read(process.pid, with_types=with_types)
+            used[name] = Usage(*counts, heap.live / MIB, heap.garbage / MIB, heap.types)
         self._results.exports = self._collector.exports
         self._results.rounds.append(Round(time.time(), served, used))
         sizes = ", ".join(f"{name} {each.memory:.1f}/{each.descriptors}/{each.threads}" for name, each in used.items())

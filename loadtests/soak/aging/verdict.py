@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from statistics import linear_regression
@@ -19,12 +20,15 @@ CONNECTIONS_MIN: Final = 100_000
 FAILED_RATIO_MAX: Final = 0.01
 """The fraction of each use that may fail. The callers do not retry, not even during an election."""
 MIB_PER_CONNECTION_MAX: Final = 1 / 10_000
+KINDS: Final = {"memory": "memory", "live": "memory", "descriptors": "descriptors", "threads": "threads"}
+"""The fields of `Usage` that are checked, each with the kind of allowance that it gets."""
 COUNT_RISE_MAX: Final = 3
 """The allowed rise of descriptors and of threads."""
 REVOKED_DESCRIPTORS: Final = 12
 """The agent's descriptors for the processes whose keys one round revokes. It closes them after their locks expire."""
 REVOKED_S: Final = 120
 """The time until then: the TTL, and a minute."""
+TYPES_SHOWN: Final = 5
 RECORDER_CACHE_MIB: Final = 8
 """The limit of SQLite's cache, which fills with the history's age and not with the number of connections."""
 CLIENT_MIB: Final = 1.15 * 1400 / MIB
@@ -36,6 +40,12 @@ class Usage(msgspec.Struct):
     """The largest resident set size of the round, in MiB. At rest, it depends on the last garbage collection."""
     descriptors: int
     threads: int
+    live: float = 0.0
+    """The MiB that are still allocated at rest after a full garbage collection."""
+    garbage: float = 0.0
+    """The MiB that this collection freed."""
+    types: dict[str, int] = {}
+    """The bytes of live Python objects by type, in the first and the last round of the second half."""
 
 
 class Round(msgspec.Struct):
@@ -98,9 +108,26 @@ def checks(results: Results) -> list[Check]:
     ]
 
 
+def middle_of(rounds: int) -> int:
+    """Return the index of the round whose end is the start of the second half."""
+    return (rounds - 1) // 2
+
+
+def second_half(rounds: Sequence[Round]) -> Sequence[Round]:
+    return rounds[middle_of(len(rounds)) :]
+
+
+def growing_types(rounds: Sequence[Round]) -> Iterator[tuple[str, str, int]]:
+    """Yield the types whose objects grew most in each process, with their rise in bytes."""
+    half = second_half(rounds)
+    for process, first in half[0].used.items() if half else ():
+        rise = Counter(half[-1].used[process].types) - Counter(first.types)
+        yield from ((process, *each) for each in rise.most_common(TYPES_SHOWN))
+
+
 def rises(rounds: Sequence[Round]) -> Iterator[Rise]:
     """Yield the rise of the straight line that best fits each resource in the second half of the rounds."""
-    half = rounds[(len(rounds) - 1) // 2 :]
+    half = second_half(rounds)
     counts = [each.connections for each in half]
     if len(set(counts)) < 2:
         return
@@ -115,10 +142,10 @@ def rises(rounds: Sequence[Round]) -> Iterator[Rise]:
         ("agent", "descriptors"): revoking_rounds * REVOKED_DESCRIPTORS,
     }
     for process in half[0].used:
-        for resource in Usage.__struct_fields__:
+        for resource, kind in KINDS.items():
             values = [getattr(each.used[process], resource) for each in half]
-            allowed = span * MIB_PER_CONNECTION_MAX if resource == "memory" else COUNT_RISE_MAX
-            allowed += bounded.get((process.split()[0], resource), 0)
+            allowed = span * MIB_PER_CONNECTION_MAX if kind == "memory" else COUNT_RISE_MAX
+            allowed += bounded.get((process.split()[0], kind), 0)
             yield Rise(process, resource, values[-1], linear_regression(counts, values).slope * span, allowed)
 
 
