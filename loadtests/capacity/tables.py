@@ -140,8 +140,13 @@ def steady_loads(results: Results) -> list[tuple[int, int]]:
     return loads
 
 
+def turn_s(results: Results) -> float:
+    """Return the time for which each of those loads ran without a pause."""
+    return float(results.benchmarks[STEADY].command.partition("--seconds ")[2].split()[0])
+
+
 def evidence_text(results: Results) -> str:
-    """Return the highest steady loads that were run, and the errors of the model."""
+    """Return the highest loads that were run, and the errors of the model."""
     rows, loads = measured_of(results), steady_loads(results)
     (highest, at_once), single = max(loads), max(rate for rate, at_once in loads if at_once == 1)
     groups, spread = max((row.groups, row.case.operations_per_s) for row in rows if row.case.at_once == 1)
@@ -151,8 +156,9 @@ def evidence_text(results: Results) -> str:
         f" **The run of `{name}` failed a check.**" for name in (STEADY, CHECK) if results.benchmarks[name].exit_code
     ]
     return (
-        f"**The highest steady load that was really run is {highest:,} operations per second**, in calls of {at_once} "
-        f"to one group.\nWith single calls it is {single:,}, and {spread:,} with {groups} groups. The model misses "
+        f"**The highest load that was really run is {highest:,} operations per second**, in calls of {at_once} "
+        f"to one group,\nin turns of {turn_s(results):g} s, which do not show that it can be sustained.\n"
+        f"With single calls it is {single:,}, and {spread:,} with {groups} groups. The model misses "
         f"the servers' CPU time\nby {_fit_errors(results)} on the loads that it was fitted to, and by {errors} on "
         f"other clusters.{''.join(failed)}"
     )

@@ -61,7 +61,7 @@ def measure(options: argparse.Namespace) -> list[str]:
     chosen = {name: BENCHMARKS[name] for name in names}
     if options.baseline and "interfaces" in chosen:
         chosen["interfaces"] = chosen["interfaces"]._replace(
-            minutes=36, more_arguments=("--baseline", *options.baseline)
+            minutes=20, more_arguments=("--baseline", *options.baseline)
         )
     try:
         return run_all(chosen, results, FILE, LOGS, options.busy)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from loadtests.compare import lean_client
 from loadtests.compare.peers import PEERS
+from loadtests.compare.peers.etcd import Etcd
 from loadtests.harness.workers import RunFailed
 from tests.system.released.checkout import FIRST_RELEASE, RELEASE_0_4, check_out
 
@@ -14,6 +16,8 @@ from .results import ROOT
 RELEASES = {"load-reports/0.1.0": FIRST_RELEASE, "load-reports/0.4.0": RELEASE_0_4}
 RELEASED_SDKS = " ".join(f"--sdk {folder}/clientsdk" for folder in RELEASES)
 BUILD = ".venv/compiled-packages"
+EARLIER_BUILD = "load-reports/7d55e7f1"
+"""A compiled copy of a commit in which each group took a snapshot only after 16 MiB of its own log."""
 
 
 class Benchmark(NamedTuple):
@@ -40,6 +44,13 @@ def require_peers() -> None:
         raise RunFailed("\n".join(dict.fromkeys(filter(None, missing))))
 
 
+def require_earlier_build() -> None:
+    if not (ROOT / EARLIER_BUILD / "holdfast_shard").is_dir():
+        raise RunFailed(f"{EARLIER_BUILD} must be a build of that commit: see docs/reference/benchmark-methods.md")
+    if missing := Etcd.missing() or lean_client.missing():
+        raise RunFailed(missing)
+
+
 def unpack_releases() -> None:
     for folder, revision in RELEASES.items():
         check_out(revision, ROOT / folder)
@@ -51,8 +62,8 @@ ROUTINE = {
     "keepalives": Benchmark(2.2, "loadtests.keepalives"),
     "layouts": Benchmark(1.4, "loadtests.capacity.check"),
     "interfaces": Benchmark(
-        21,
-        "loadtests.interfaces --headline 10 --connections 64 --repetitions 5 --json load-reports/interfaces.json",
+        12,
+        "loadtests.interfaces --headline 3 --connections 64 --repetitions 5 --json load-reports/interfaces.json",
         require_peers,
     ),
     "compare": Benchmark(
@@ -67,17 +78,17 @@ ROUTINE = {
         "--warm-up 0.5",
         require_peers,
     ),
-    "failover": Benchmark(1.5, "tests.chaos.failover --rounds 4 --fault kill term all stop both"),
+    "failover": Benchmark(4, "tests.chaos.failover --rounds 4 --fault kill term all stop both"),
     "distance": Benchmark(2.5, "loadtests.distance --round-trips 30 150", require_peers),
     "nodes": Benchmark(9, "loadtests.scale nodes --seconds 4 --repetitions 5"),
     "pools": Benchmark(2, "loadtests.scale pools --levels 1 4 --seconds 5"),
     "links": Benchmark(2, "loadtests.scale links --routers 1 16 --seconds 8"),
     "rows": Benchmark(0.2, "loadtests.scale rows"),
-    "restart": Benchmark(1, "loadtests.scale restart"),
     "fleet-load": Benchmark(1.8, "loadtests.locust.run --scenario fleet --tls --seconds 32"),
     "saturation": Benchmark(0.6, "loadtests.scale saturation"),
 }
 ON_REQUEST = {
+    "restart": Benchmark(13, f"loadtests.scale restart --builds '' {EARLIER_BUILD} --etcd", require_earlier_build),
     "elastic": Benchmark(
         12,
         f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 {RELEASED_SDKS}",
@@ -97,6 +108,7 @@ ON_REQUEST = {
     ),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
+    "aging": Benchmark(22, "loadtests.soak --connections 100000"),
 }
 """The benchmarks that run only if they are named, because they take long or their results rarely change."""
 BENCHMARKS = ROUTINE | ON_REQUEST

@@ -71,6 +71,7 @@ def setup_text(results: Results) -> str:
         ["Holdfast", f"release {setup.version}, commit {setup.commit}, source digest {setup.source}"],
         ["processor", setup.processor],
         ["memory", f"{machine.memory_gib:g} GiB"],
+        ["disk", "sync time not recorded" if setup.sync_ms is None else f"{setup.sync_ms:.2g} ms to append and sync"],
         ["software", f"{machine.system}, Python {machine.python}"],
     ]
     table = Recorded("", 2, ["part", "description"], rows).markdown()
@@ -102,9 +103,9 @@ def speed_text(results: Results) -> str:
         table = result.table(f"Cost of a {operation}")
         columns.append({(service, title): rate for service, title, at, rate, *_ in table.rows if at == str(callers)})
     rows = []
-    for service, title in ((each.service, each.title) for each in HEADLINE_ROWS):
+    for service, title in ((each.service, each.title) for each in HEADLINE_ROWS if each.service in conditions):
         if (service, title) not in columns[0]:
-            continue  # The run skipped this service, or is older than this row.
+            continue  # The run is older than this row.
         name = service if service == HOLDFAST else f"{service} {conditions[service]}"
         rows.append([f"{name}, {title}", *(rounded(rates.get((service, title), "")) for rates in columns)])
     shown = Recorded("", 1, ["service", *HEADLINE_COLUMNS], rows).markdown()
@@ -125,17 +126,18 @@ def answers_text(results: Results) -> str:
     batched, batched_clusters = planner._replace(plan=capacity.POOLS, clients=capacity.AGENTS).smallest(
         capacity.MILLION
     )
+    highest, at_once = max(capacity.steady_loads(results))
     return (
         f"- **A failover** takes {gaps[HOLDFAST, 'kill -9']} if the leader's process dies, and "
         f"{gaps[HOLDFAST, 'SIGSTOP']} if it falls silent. "
         f"etcd takes {gaps['etcd', 'kill -9']} and {gaps['etcd', 'SIGSTOP']}.\n"
         f"- **The Python SDK**, in a run that is not comparable, did {rates['1']} cycles/s with one task, "
         f"and {rates['64']} with 64 tasks that share a connection.\n"
-        f"- **A million operations a second** take {clusters * layout.machines} machines with {planner.plan.cores} "
-        f"cores in {clusters} clusters, or {batched_clusters * batched.machines} machines with agents and many "
-        "tenants.\n"
-        "  This is [extrapolated](docs/operations/capacity.md#a-million-operations-a-second) from two cores, where the "
-        f"highest steady load was {max(capacity.steady_loads(results))[0]:,} a second."
+        f"- **The highest load that was run** is {highest:,} operations a second on two cores, in calls of {at_once} "
+        f"to one group, in turns of {capacity.turn_s(results):g} s.\n"
+        "  [Extrapolated](docs/operations/capacity.md#a-million-operations-a-second) from such turns, a million a "
+        f"second take {clusters * layout.machines} machines with {planner.plan.cores} cores in {clusters} clusters,\n"
+        f"  or {batched_clusters * batched.machines} machines with agents and many tenants."
     )
 
 

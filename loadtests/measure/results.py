@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import statistics
+import tempfile
+import time
 from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
@@ -15,30 +19,34 @@ from loadtests.harness.tables import Recorded
 
 ROOT = Path(__file__).parents[2]
 FILE = ROOT / "loadtests" / "results.json"
+SYNCS = 200
 
 
-class Setup(msgspec.Struct, frozen=True):
+class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     """The release and the machine that the benchmarks ran on.
 
     Attributes:
         commit: The Git commit that was checked out when the first benchmark ran.
         source: A digest of the product's source files.
+        sync_ms: The median time of a small append and its sync in the temporary directory, if it was measured.
     """
 
     version: str
     commit: str
     source: str
     machine: report.Machine
+    sync_ms: float | None = None
 
     @classmethod
     def current(cls) -> Setup:
         folders = [Path(import_module(package).__path__[0]) for package in PACKAGES]
-        return cls(release_name(), report.commit(), source_digest(folders), report.machine())
+        return cls(release_name(), report.commit(), source_digest(folders), report.machine(), sync_ms())
 
     def differences(self, other: Setup) -> list[str]:
         """Return the reasons why results from the two setups are not comparable.
 
         The commit may differ, because a commit that changes only tests or docs does not change the results.
+        So may the sync time, which is never measured the same twice.
         """
         ours, theirs = (
             {"version": each.version, "source": each.source, **msgspec.structs.asdict(each.machine)}
@@ -113,6 +121,18 @@ def release_name() -> str:
     """Return the version of the checkout, and say so if the changelog has changes that are not released."""
     is_ahead = "\n## Unreleased" in (ROOT / "CHANGELOG.md").read_text()
     return version("holdfast-locks") + (" with unreleased changes" if is_ahead else "")
+
+
+def sync_ms() -> float:
+    """Time the syncs of the disk on which the benchmarks' servers keep their files."""
+    times_s = []
+    with tempfile.TemporaryFile(buffering=0) as file:
+        for _ in range(SYNCS):
+            began = time.perf_counter()
+            file.write(bytes(256))
+            os.fsync(file.fileno())
+            times_s.append(time.perf_counter() - began)
+    return round(1000 * statistics.median(times_s), 3)
 
 
 def source_digest(packages: list[Path]) -> str:
