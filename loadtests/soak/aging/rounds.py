@@ -25,7 +25,7 @@ from loadtests.soak.growth import MIB
 
 from .cluster import AgingCluster
 from .collector import STATES, Collector
-from .heaps import Heaps
+from .heaps import Heap, Heaps
 from .tenants import Tenants
 from .turnover import Turnover
 from .verdict import RESULTS, Results, Round, Usage, middle_of
@@ -38,6 +38,8 @@ CONNECTIONS_PER_S_MAX: Final = 80
 run. At a constant rate, the state that they retain then stays level."""
 REST_S: Final = 3.0
 """The time that the servers get to close their ends of the connections."""
+READINGS: Final = 4
+"""The number of readings of each heap, each after a rest. They outlast the 10 s for which an export can hang."""
 
 
 def run(connections: int, out: Path) -> None:
@@ -86,6 +88,7 @@ class _Aging:
     async def _run_rounds(self, admin: Admin, agent_url: str) -> None:
         results, tenants = self._results, Tenants(admin)
         await tenants.create_all()
+        await tenants.fill_audit()
         endpoints = self._cluster.endpoints() | {"agent": Endpoint(agent_url.partition("://")[2])}
         turnover = Turnover(endpoints, tenants, admin)
         results.failed, results.last_errors = turnover.failed, turnover.last_errors
@@ -97,9 +100,9 @@ class _Aging:
                 total = results.connections * (number * len(STATES) + step + 1) // (rounds * len(STATES))
                 await asyncio.gather(turnover.advance(total), self._change(number, step, tenants))
             await turnover.end_all()
-            await asyncio.sleep(REST_S)
-            with_types = number in (middle_of(rounds), rounds - 1)
-            await asyncio.to_thread(self._measure, dict(turnover.served), with_types=with_types)
+            await self._collector.become("working")
+            heaps = await self._read_heaps(with_types=number in (middle_of(rounds), rounds - 1))
+            self._measure(dict(turnover.served), heaps)
             await asyncio.sleep(ends - time.monotonic())
 
     async def _change(self, number: int, step: int, tenants: Tenants) -> None:
@@ -116,12 +119,20 @@ class _Aging:
             group = number % (cluster.shape.groups + 1)
             self._results.leader_changes += await asyncio.to_thread(cluster.pause_leader, group)
 
-    def _measure(self, served: dict[str, int], *, with_types: bool) -> None:
+    async def _read_heaps(self, *, with_types: bool) -> dict[str, Heap]:
+        """Return the smallest of several readings of each process, because an export in flight takes several MiB."""
+        readings: dict[str, list[Heap]] = {name: [] for name in self._processes}
+        for _ in range(READINGS):
+            await asyncio.sleep(REST_S)
+            for name, process in self._processes.items():
+                readings[name].append(await asyncio.to_thread(self._heaps.read, process.pid, with_types=with_types))
+        return {name: min(heaps, key=lambda heap: heap.live) for name, heaps in readings.items()}
+
+    def _measure(self, served: dict[str, int], heaps: dict[str, Heap]) -> None:
         used = {}
         for name, process in self._processes.items():
             counts = _take_peak_bytes(process) / MIB, process.num_fds(), process.num_threads()
-            heap = self._heaps.read(process.pid, with_types=with_types)
-            used[name] = Usage(*counts, heap.live / MIB, heap.garbage / MIB, heap.types)
+            used[name] = Usage(*counts, heaps[name].live / MIB, heaps[name].garbage / MIB, heaps[name].types)
         self._results.exports = self._collector.exports
         self._results.rounds.append(Round(time.time(), served, used))
         sizes = ", ".join(f"{name} {each.memory:.1f}/{each.descriptors}/{each.threads}" for name, each in used.items())

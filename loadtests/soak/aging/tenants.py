@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from holdfast.admin import Admin
+from holdfast.errors import NotFound
+from holdfast_common.protocol.limits import AUDIT_TAIL_MAX
 
 TENANTS: Final = 200
 AGENT_TENANTS: Final = 50
 """The number of tenants that also use the agent."""
+BREAKS_AT_ONCE: Final = 8
+RECORDS_PER_BREAK: Final = 2
 STRIDE: Final = 53
 """The distance between tenants that change in succession. It reaches all, and spreads out those of the agent."""
 
@@ -33,6 +38,16 @@ class Tenants:
     async def create_all(self) -> None:
         while len(self.logins) < TENANTS:
             self.logins += await asyncio.gather(*(self._create() for _ in range(5)))
+
+    async def fill_audit(self) -> None:
+        """Fill the operator's audit records, which the broken locks of the rounds would do only in the second half."""
+
+        async def break_free_lock() -> None:
+            with suppress(NotFound):
+                await self._admin.break_lock("free", self.logins[0].tenant, now=True)
+
+        for _ in range(AUDIT_TAIL_MAX // RECORDS_PER_BREAK // BREAKS_AT_ONCE):
+            await asyncio.gather(*(break_free_lock() for _ in range(BREAKS_AT_ONCE)))
 
     async def replace_tenant(self) -> None:
         old = self._swap(next(self._positions) % TENANTS, await self._create())

@@ -7,7 +7,6 @@ frees too little still shows in its resident size.
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import json
 import os
@@ -20,6 +19,7 @@ from collections import Counter, deque
 from pathlib import Path
 
 COPY_S_MAX = 60
+PLAIN = ("builtins", "collections")
 
 
 def allocated_bytes() -> int:
@@ -37,16 +37,16 @@ def bytes_by_type() -> Counter[str]:
 
     A value that several objects share counts for the nearest. The walk also finds what the collector does not track.
     """
-    sizes, seen, tracked = Counter[type](), set[int](), gc.get_objects()
-    is_plain = functools.cache(lambda kind: kind.__module__ in ("builtins", "collections"))
-    for roots in ([each for each in tracked if not is_plain(type(each))], tracked):
+    tracked = gc.get_objects()  # This comes first, so that the walk does not count its own containers.
+    sizes, seen = Counter[type](), set[int]()
+    for roots in ([each for each in tracked if type(each).__module__ not in PLAIN], tracked):
         found = deque((each, type(each)) for each in roots)
         while found:
             each, owner = found.popleft()
             if id(each) not in seen:
                 seen.add(id(each))
-                owner = owner if is_plain(type(each)) else type(each)
-                sizes[owner] += type(each).__sizeof__(each)
+                owner = owner if type(each).__module__ in PLAIN else type(each)
+                sizes[owner] += sys.getsizeof(each, 0)
                 found.extend((part, owner) for part in gc.get_referents(each) if not callable(part))
     return Counter({f"{kind.__module__}.{kind.__qualname__}": size for kind, size in sizes.items()})
 
