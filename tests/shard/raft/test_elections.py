@@ -124,6 +124,48 @@ def test_replica_with_apply_backlog_lets_another_win_election(seed: int, monkeyp
     assert cluster.elect(limit_s=0.6) is abreast
 
 
+def with_replaying_follower(seed: int, monkeypatch: pytest.MonkeyPatch) -> tuple[Cluster, Node, Node, Node]:
+    """Return a cluster, its leader, a follower that applies nothing, and the other follower. All have the whole log."""
+    cluster = Cluster(3, seed=seed)
+    leader = cluster.elect()
+    behind, abreast = others(cluster, leader)
+    monkeypatch.setattr(replica_of(behind).applier, "run", lambda out: False)
+    for n in range(LAGGING_ENTRIES + 10):
+        cluster.put(b"%d" % n)
+    cluster.run(0.3)
+    return cluster, leader, behind, abreast
+
+
+def next_leader(cluster: Cluster, *candidates: Node) -> Node:
+    cluster.run_until(lambda: any(replica_of(node).leading for node in candidates), limit_s=4.0)
+    return next(node for node in candidates if replica_of(node).leading)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_replaying_replica_lets_another_replace_a_silent_leader(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, behind, abreast = with_replaying_follower(seed, monkeypatch)
+    cluster.isolate(leader.number)
+    assert next_leader(cluster, behind, abreast) is abreast
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_restarted_replica_with_backlog_lets_a_running_one_lead(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, behind, abreast = with_replaying_follower(seed, monkeypatch)
+    cluster.crash(behind.number)
+    cluster.crash(leader.number, loud=False)
+    cluster.run(2.0)
+    cluster.start(behind.number)
+    assert next_leader(cluster, behind, abreast) is abreast
+
+
+def test_replaying_replica_leads_if_only_it_has_the_newest_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, behind, abreast = with_replaying_follower(0, monkeypatch)
+    cluster.cut.add((leader.number, abreast.number))
+    cluster.put(b"newest")
+    cluster.isolate(leader.number)
+    assert next_leader(cluster, behind, abreast) is behind
+
+
 def test_unsolicited_pre_vote_starts_no_election() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
