@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from holdfast_shard.raft import snapshots
@@ -32,9 +33,11 @@ def _truncates_in_memory_alone(self: Journal, group: int, from_index: int) -> in
 # Snapshot files.
 
 
-def _publishes_without_sync(self: snapshots._Draft) -> None:
-    self.disk.rename(self.temporary, self.name)
-    self._file = None
+def _publishes_without_sync(self: snapshots.SnapshotWriter) -> Iterator[Callable[[], None]]:
+    return (sync for sync in _FINISH(self) if sync != self._draft.disk.sync_directory)
+
+
+_FINISH = snapshots.SnapshotWriter.finish_in_steps
 
 
 # Tombstones.
@@ -55,7 +58,7 @@ MUTANTS = (
     ),
     Mutant(
         "a snapshot's name never synced", Promise.WHOLE_SNAPSHOTS,
-        patch(snapshots._Draft, "publish", _publishes_without_sync), (_SNAPSHOTS, _RECOVERY),
+        patch(snapshots.SnapshotWriter, "finish_in_steps", _publishes_without_sync), (_SNAPSHOTS, _RECOVERY),
     ),
     Mutant(
         "a tombstone is deleted with its segment", Promise.ELECTED,

@@ -37,14 +37,14 @@ REPLACES: Final = (
 
 CHUNKS_PER_STEP: Final = 16
 """The number of snapshot chunks to write per step when there is no stopwatch to limit the step by time."""
-LOG_PER_SNAPSHOT: Final = 2
-"""The log growth that triggers a snapshot, as a multiple of the previous snapshot's size.
+TAIL_PER_SNAPSHOT: Final = 8
+"""The log that a replica keeps after a snapshot, as a multiple of that snapshot's size.
 
-A higher value spends less CPU time on snapshots, but a restart applies this much log again.
+A follower that has missed more is sent the snapshot, which then costs less than the entries would.
 """
 LOG_OVERRUN_FACTOR: Final = 4
 """The most that the log may grow while the current snapshot is being sent to a follower, as a multiple of that
-snapshot's size or of `snapshot_log_bytes`.
+snapshot's size, of `snapshot_log_bytes` or of `kept_tail_bytes`, whichever is largest.
 
 The next snapshot is postponed until then, so that the transfer can finish. The same bound applies while a slow disk
 postpones a snapshot, and to the entries that a leader keeps for followers that are catching up.
@@ -67,6 +67,9 @@ class SnapshotJob:
         self._first_chunk = next(chunks, None)
         self._chunks = chunks
         self._stopwatch = stopwatch
+        self._syncs: Iterator[Callable[[], None]] | None = None
+        """The syncs that remain after the last chunk has been written."""
+        self._sync: Callable[[], None] | None = None
         self.done = False
         self.is_awaited = False
         """Whether a follower or a backup waits for this snapshot, or for one that cannot begin before its end."""
@@ -77,9 +80,28 @@ class SnapshotJob:
         return not self.done and not self._compaction.is_overrun
 
     def step(self, budget_s: float) -> bool:
-        """Write chunks for about `budget_s` seconds. Return whether the job has finished or was aborted."""
+        """Work for about `budget_s` seconds, or up to a sync. Return whether the job has finished or was aborted."""
         if self.done:
             return True
+        if sync := self.take_sync():
+            sync()
+        if self._syncs is None:
+            if not self._write_chunks(budget_s):
+                return False
+            self._syncs = self._writer.finish_in_steps()
+        self._sync = next(self._syncs, None)
+        if self._sync is None:
+            self.done = True
+            self._compaction.on_snapshot_written(self._writer.open())
+        return self.done
+
+    def take_sync(self) -> Callable[[], None] | None:
+        """Remove and return the sync with which the next step would begin. The caller must run it before that step."""
+        sync, self._sync = self._sync, None
+        return sync
+
+    def _write_chunks(self, budget_s: float) -> bool:
+        """Write chunks for about `budget_s` seconds. Return whether all have been written."""
         if self._first_chunk is not None:
             self._writer.write(self._first_chunk)
             self._first_chunk = None
@@ -88,15 +110,13 @@ class SnapshotJob:
             self._writer.write(chunk)
             if self._stopwatch() >= deadline if self._stopwatch else written >= CHUNKS_PER_STEP:
                 return False
-        self.done = True
-        self._compaction.on_snapshot_written(self._writer.finish())
         return True
 
     def abort(self) -> None:
         """Cancel the job, because an installed snapshot replaces the state that it was exporting."""
         if not self.done:
             self.done = True
-            self._chunks = iter(())
+            self._chunks, self._sync = iter(()), None
             self._writer.abort()
 
 
@@ -127,9 +147,9 @@ class Compaction:
         self.snapshot = snapshot
         """The newest complete snapshot, if there is one."""
         self._job: SnapshotJob | None = None
-        self._size_at_snapshot = 0
-        """The size in bytes of the part of the log that the newest snapshot covers."""
-        self._size_at_job_start = 0
+        self._covered_bytes = 0
+        """The log's `applied_bytes` as of the newest snapshot."""
+        self._covered_bytes_of_job = 0
         self.snapshots_taken = 0
         self.catch_up_indexes: Callable[[], list[int]] = list
         """The callback that returns the indices after which followers that are catching up need the log."""
@@ -147,37 +167,34 @@ class Compaction:
         """Return the voters as of the newest snapshot. They are the group's first voters unless it lists others."""
         return (self.snapshot.voters if self.snapshot else None) or self._genesis
 
-    def on_log_loaded(self) -> None:
-        """Compute how much of the log the snapshot covers. Call this once, after the log has been loaded."""
-        covered = self.snapshot.index if self.snapshot else 0
-        self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(covered)
-
     @property
     def is_writing(self) -> bool:
         """Whether a snapshot job is running. No other job may begin until it is done."""
         return self._job is not None and not self._job.done
 
-    def start_if_due(self) -> SnapshotJob | None:
-        """Start and return a snapshot job if the log since the last snapshot exceeds its size limit."""
-        if self._growth_bytes() <= max(self._config.snapshot_log_bytes, LOG_PER_SNAPSHOT * self._snapshot_bytes()):
-            return None
-        if self.is_writing or (self.snapshot_transfer.sending and not self.is_overrun):
-            return None
-        return self.begin()
+    @property
+    def may_begin(self) -> bool:
+        """Whether nothing postpones the next snapshot."""
+        is_busy = self.is_writing or self._replica.is_loading
+        return not is_busy and (not self.snapshot_transfer.sending or self.is_overrun)
 
     @property
     def is_overrun(self) -> bool:
         """Whether the log has grown so much that nothing may postpone the next snapshot."""
-        return self._growth_bytes() > self._overrun_bytes()
+        return self.replay_bytes > self._overrun_bytes()
 
-    def _growth_bytes(self) -> int:
-        return self._replica.log.size_bytes - self._size_at_snapshot
+    @property
+    def replay_bytes(self) -> int:
+        """The size of the entries that a restart would apply again."""
+        return self._replica.log.applied_bytes - self._covered_bytes
 
-    def _snapshot_bytes(self) -> int:
+    @property
+    def snapshot_bytes(self) -> int:
         return self.snapshot.size if self.snapshot else 0
 
     def _overrun_bytes(self) -> int:
-        return LOG_OVERRUN_FACTOR * max(self._config.snapshot_log_bytes, self._snapshot_bytes())
+        config = self._config
+        return LOG_OVERRUN_FACTOR * max(config.snapshot_log_bytes, config.kept_tail_bytes, self.snapshot_bytes)
 
     def prepare(self, index: int) -> bool:
         """Return whether the newest snapshot includes the entry at `index`. If not, start one as soon as possible."""
@@ -198,7 +215,7 @@ class Compaction:
         term = self._replica.log.term_at(index)
         if term is None or (self.snapshot is not None and index <= self.snapshot.index) or index <= 1:
             return None
-        self._size_at_job_start = self._replica.log.size_bytes - self._replica.log.bytes_after(index)
+        self._covered_bytes_of_job = self._replica.log.applied_bytes
         self.snapshot_transfer.drop_obsolete_incoming(index)
         voters = self._replica.log.config_at(index)
         writer = self.store.begin(index, term, voters if voters.index else None)
@@ -208,17 +225,17 @@ class Compaction:
     def on_snapshot_written(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.snapshots_taken += 1
-        self._size_at_snapshot = self._size_at_job_start
+        self._covered_bytes = self._covered_bytes_of_job
         self._compact_log(snapshot.index)
         if self._replica.leading:
             self._replica.host.wake(self.group)  # A follower may be waiting for this snapshot.
 
     def _compact_log(self, index: int) -> None:
         log = self._replica.log
-        start = min(log.tail_start(index, self._config.kept_tail_bytes), self.lowest_needed_index(index))
-        size_before = log.size_bytes
+        tail_bytes = max(self._replica.host.log_share_bytes(), TAIL_PER_SNAPSHOT * self.snapshot_bytes)
+        tail_start = log.tail_start(index, min(tail_bytes, self._config.kept_tail_bytes))
+        start = min(tail_start, self.lowest_needed_index(index))
         log.drop_before(start)
-        self._size_at_snapshot -= size_before - log.size_bytes
         if log.first_index > 1:
             self._journal.mark_compacted(self.group, log.first_index if start == index else log.first_index - 1)
 
@@ -260,7 +277,7 @@ class Compaction:
     def on_state_replaced(self) -> None:
         """Release the journal's old entries after the leader's snapshot has replaced the state and the log."""
         assert self.snapshot is not None
-        self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(self.snapshot.index)
+        self._covered_bytes = self._replica.log.applied_bytes
         self._journal.mark_compacted(self.group, self.snapshot.index)
 
 

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import threading
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -22,7 +21,6 @@ from .recovery import RecoveredGroup, Recovery, TornTail
 from .segments import (
     COMPACTED,
     ENTRY,
-    HEADER,
     HEADER_BYTES,
     LOG_KEPT,
     LOG_REPLACED,
@@ -47,21 +45,16 @@ from .segments import (
 
 SEGMENT_BYTES: Final = 64 << 20
 SEGMENT_BYTES_MAX: Final = 1 << 30
+SMALL_SEGMENT_BYTES: Final = 1 << 20
+"""The size of a segment while the logs are short. A start verifies all segments, so they must be few and small then."""
 SEGMENT_OVERRUN_FACTOR: Final = 4
 """The factor by which a segment may exceed its size while the next one could not start without delaying a commit."""
-RELOCATE_STEP_BYTES: Final = 64 << 10
 RELOCATE_STEP_FACTOR: Final = 4
-RELOCATE_STEP_RECORDS: Final = 100
-"""The maximum number of records that one append reads from an old segment, while that segment's live entries are being
-copied to the end of the journal (carried forward).
-
-Each append also reads only about `RELOCATE_STEP_BYTES`, or `RELOCATE_STEP_FACTOR` times its own size if that is more. A
-step then takes well under a millisecond, but copying is still faster than the journal grows.
-"""
-
-
+"""The amount of live entries that an append copies from an old segment to the end of the journal (carries forward), as
+a multiple of its own size. Copying is then faster than the journal grows."""
 SEGMENTS_KEPT: Final = 4
-"""The number of segments that the journal may have before live entries are copied out of old segments."""
+"""The number of segments that the journal may have before live entries are copied out of old segments. Segments grow
+with the logs, so that the live entries fill about as many."""
 GARBAGE_FACTOR: Final = 2
 """The ratio of total to live bytes above which live entries are copied out of old segments. With this ratio, copying at
 most doubles the amount written."""
@@ -74,83 +67,8 @@ def _run_now(work: Work) -> None:
     work()
 
 
-def is_worth_relocating(total_bytes: int, groups: Mapping[int, GroupLog], segment_bytes: int) -> bool:
-    """Return whether the journal holds enough garbage to justify copying the live entries out of its oldest segment."""
-    if total_bytes <= SEGMENTS_KEPT * segment_bytes:
-        return False
-    live_bytes = sum(run.size_bytes for log in groups.values() for run in log.runs)
-    return total_bytes > GARBAGE_FACTOR * live_bytes
-
-
 def _damage_error(name: str, offset: int) -> DiskError:
     return DiskError(f"{name}: the record at byte {offset} was damaged after it was written")
-
-
-@dataclass(frozen=True, slots=True)
-class StoredEntry:
-    group: int
-    index: int
-    term: int
-    payload: bytes
-    offset: int
-
-
-class LiveEntryScanner:
-    """Finds the live entries of a sealed segment, so that they can be copied forward and the segment can be deleted.
-
-    The segment is read twice, in bounded steps. The first pass finds the newest record of each live entry, and the
-    second returns those records. Any older record with the same index was truncated, regardless of its term.
-    """
-
-    def __init__(self, file: ReadFile, name: str, segment: int, is_live: Callable[[int, int, int], bool]) -> None:
-        """Start reading a segment. `is_live(group, index, term)` must return whether that entry is still needed."""
-        self._file = file
-        self._name = name
-        self._is_live = is_live
-        self._offset = 0
-        self._newest_offsets: dict[tuple[int, int], int] = {}
-        """The offset of the newest record for each (group, index)."""
-        self._is_second_pass = False
-        self.segment = segment
-        self.done = False
-
-    def close(self) -> None:
-        self._file.close()
-
-    def step(self, bytes_max: int, records_max: int) -> list[StoredEntry]:
-        """Read the next part of the segment and return the live entries to copy. Raise DiskError if the segment is
-        damaged."""
-        entries = [e for e in self._read(bytes_max, records_max) if self._is_live(e.group, e.index, e.term)]
-        if not self._is_second_pass:
-            self._newest_offsets.update(((entry.group, entry.index), entry.offset) for entry in entries)
-            entries = []
-        if self._offset >= self._file.size:
-            self.done = self._is_second_pass
-            self._is_second_pass = True
-            self._offset = 0
-        return [entry for entry in entries if self._newest_offsets.get((entry.group, entry.index)) == entry.offset]
-
-    def _read(self, bytes_max: int, records_max: int) -> Iterator[StoredEntry]:
-        """Read as many records as the given limits allow, but at least one. Yield the records that are log entries."""
-        block = self._file.read(self._offset, bytes_max)
-        start = 0
-        for count in range(records_max):
-            if self._offset >= self._file.size or (count and start + HEADER_BYTES > len(block)):
-                return
-            if start + HEADER_BYTES > len(block):
-                raise _damage_error(self._name, self._offset)
-            crc, length, _, _, group, kind, index, term = HEADER.unpack_from(block, start)
-            if start + length > len(block):
-                if count:
-                    return
-                block = self._file.read(self._offset, length)
-            body = memoryview(block)[start + 4 : start + length]
-            if length < HEADER_BYTES or zlib.crc32(body, crc_seed(self.segment, self._offset)) != crc:
-                raise _damage_error(self._name, self._offset)
-            offset, self._offset = self._offset, self._offset + length
-            if kind in (ENTRY, RELOCATED_ENTRY):
-                yield StoredEntry(group, index, term, block[start + HEADER_BYTES : start + length], offset)
-            start += length
 
 
 class Journal:
@@ -167,7 +85,8 @@ class Journal:
     def __init__(self, disk: Disk, segment_bytes: int, recovery: Recovery, run_aside: Callable[[Work], None]) -> None:
         self._disk = disk
         self._run_aside = run_aside
-        self._segment_bytes = segment_bytes
+        self._segment_bytes_max = segment_bytes
+        self._segment_bytes = min(segment_bytes, SMALL_SEGMENT_BYTES)
         self.torn_tail: TornTail | None = recovery.torn_tail
         """The torn tail that `open` removed from the end of the journal, if any. This data was incomplete and never
         acknowledged."""
@@ -191,7 +110,8 @@ class Journal:
         """The empty file of the next segment, which is created when the current one is full."""
         self._pending_deletions: list[tuple[int, int]] = []
         """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
-        self._scanner: LiveEntryScanner | None = None
+        self._emptied_segment = 0
+        """The oldest segment, while its live entries are being copied forward. Otherwise 0."""
         self._readers: dict[int, ReadFile] = {}
         """The segments from which `read_entry` has read."""
         # The following attributes are shared with the threads that sync.
@@ -295,8 +215,8 @@ class Journal:
         else:
             assert index > 0, "log indices must be positive"
             assert log.tombstone is None, "the log of a deleted replica must start with a snapshot"
-        if self._scanner is not None:
-            self._relocate_live_entries(self._scanner, max(RELOCATE_STEP_BYTES, RELOCATE_STEP_FACTOR * len(payload)))
+        if self._emptied_segment:
+            self.relocate(RELOCATE_STEP_FACTOR * (HEADER_BYTES + len(payload)))
         write_number = self._append(ENTRY, group, index, term, payload)
         self._groups[group] = log
         log.append(index, term, self._segment, self._last_extent(payload))
@@ -489,7 +409,7 @@ class Journal:
         """
         if self._position <= self._segment_start:
             return False
-        if self._position + length > min(SEGMENT_OVERRUN_FACTOR * self._segment_bytes, SEGMENT_BYTES_MAX):
+        if self._position + length > min(SEGMENT_OVERRUN_FACTOR * self._segment_bytes_max, SEGMENT_BYTES_MAX):
             return True
         if self._next_file is None:
             self._next_file = self._create_next_file()
@@ -543,35 +463,23 @@ class Journal:
             if segment in self._readers:
                 self._readers.pop(segment).close()
             self._pending_deletions.append((segment, self.appended))
-            if self._scanner is not None and self._scanner.segment == segment:
-                self._scanner.close()
-                self._scanner = None
         total_bytes = sum(self._segment_sizes.values()) + self._position
-        if (
-            self._scanner is None
-            and self._segment_sizes
-            and is_worth_relocating(total_bytes, self._groups, self._segment_bytes)
-        ):
-            oldest = next(iter(self._segment_sizes))
-            name = segment_name(oldest)
-            try:
-                self._scanner = LiveEntryScanner(self._disk.open(name), name, oldest, partial(self._is_live, oldest))
-            except DiskError as error:
-                raise self._record_failure(error) from error
+        live_bytes = sum(run.size_bytes for log in self._groups.values() for run in log.runs)
+        self._segment_bytes = min(max(live_bytes // SEGMENTS_KEPT, SMALL_SEGMENT_BYTES), self._segment_bytes_max)
+        has_garbage = total_bytes > max(SEGMENTS_KEPT * self._segment_bytes, GARBAGE_FACTOR * live_bytes)
+        self._emptied_segment = next(iter(self._segment_sizes), 0) if has_garbage else 0
 
-    def _is_live(self, segment: int, group: int, index: int, term: int) -> bool:
-        log = self._groups.get(group)
-        return log is not None and log.is_stored_in(segment, index, term)
-
-    def _relocate_live_entries(self, scanner: LiveEntryScanner, bytes_max: int) -> None:
-        try:
-            for entry in scanner.step(bytes_max, RELOCATE_STEP_RECORDS):
-                self._append(RELOCATED_ENTRY, entry.group, entry.index, entry.term, entry.payload)
-                log = self._groups[entry.group]
-                log.relocate(entry.index, self._segment, self._last_extent(entry.payload))
-        except DiskError as error:
-            raise self._record_failure(error) from error
-        if scanner.done and self._scanner is scanner:
-            scanner.close()
-            self._scanner = None
-            self._collect_garbage()
+    def relocate(self, bytes_max: int) -> None:
+        """Copy about `bytes_max` of live entries out of the oldest segment, if the journal has too much garbage."""
+        segment = self._emptied_segment
+        if not segment:
+            return
+        for group, log in self._groups.items():
+            while (index := log.first_index_in(segment)) is not None:
+                if bytes_max <= 0:
+                    return
+                term, payload = self.read_entry(group, index)
+                self._append(RELOCATED_ENTRY, group, index, term, payload)
+                log.relocate(index, self._segment, self._last_extent(payload))
+                bytes_max -= HEADER_BYTES + len(payload)
+        self._collect_garbage()

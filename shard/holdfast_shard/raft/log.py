@@ -93,6 +93,8 @@ class Log:
         self.commit_index = index
         self.applied_index = index
         """The index of the last applied entry. The code that applies entries keeps it up to date."""
+        self.applied_bytes = 0
+        """The size of all entries that have been applied since the start. The same code keeps it up to date."""
         self.on_vote: Callable[[], None] = lambda: None
         """The callback that runs after each write of a term or vote."""
         self.vote_write_number = 0
@@ -243,7 +245,11 @@ class Log:
     def tail_start(self, index: int, tail_bytes: int) -> int:
         """Return the index at which the retained tail of the log starts. The tail is the longest run of entries that
         ends just before `index` and fits in `tail_bytes`."""
-        for size_bytes in reversed(self._sizes(self.first_index + 1, index - 1)):
+        if self.size_bytes <= tail_bytes:
+            return self.first_index
+        # An entry has at least its overhead, so a short tail needs no pass over a long log.
+        first = max(self.first_index + 1, index - 1 - tail_bytes // ENTRY_OVERHEAD_BYTES)
+        for size_bytes in reversed(self._sizes(first, index - 1)):
             tail_bytes -= size_bytes
             if tail_bytes < 0:
                 return index

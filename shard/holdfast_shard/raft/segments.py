@@ -335,28 +335,26 @@ class GroupLog:
         self.runs = [run for run in self.runs if run.first <= run.last]
         self._open_run = None
 
-    def is_stored_in(self, segment: int, index: int, term: int) -> bool:
-        """Return whether the live copy of the entry at `index` has this term and is stored in `segment`."""
-        run = self.run_of(index)
-        return run is not None and run.segment == segment and run.term == term
+    def first_index_in(self, segment: int) -> int | None:
+        """Return the lowest index of the live entries that are stored in `segment`, or None if there is none."""
+        for run in self.runs:
+            if run.segment == segment:
+                return run.first
+        return None
 
     def relocate(self, index: int, segment: int, extent: int) -> None:
-        """Record that the entry at `index` has been copied to `segment`."""
+        """Record that the entry at `index`, which is the first of its run, has been copied to `segment`."""
         self.extents[index - self.first_index] = extent
         size_bytes = extent_length(extent)
-        position = next(position for position, run in enumerate(self.runs) if run.first <= index <= run.last)
+        position = next(position for position, run in enumerate(self.runs) if run.first == index)
         old = self.runs[position]
-        previous = self.runs[position - 1] if position and old.first == index else None
+        previous = self.runs[position - 1] if position else None
         if previous is not None and previous.segment == segment and previous.term == old.term:
             previous.last = index
             previous.size_bytes += size_bytes
             pieces = []
         else:
             pieces = [Run(segment, index, index, old.term, size_bytes)]
-        if old.first < index:
-            front = Run(old.segment, old.first, old.last, old.term, old.size_bytes)
-            front.shrink_to(old.first, index - 1)
-            pieces.insert(0, front)
         if index < old.last:
             old.shrink_to(index + 1, old.last)
             pieces.append(old)

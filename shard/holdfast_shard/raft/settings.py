@@ -34,14 +34,14 @@ class ReplicaConfig:
     entry_bytes_max: int = 8 << 20
     message_bytes_max: int = 16 << 20
     """The size above which a received message is dropped without being decoded."""
-    kept_tail_bytes: int = 64 << 20
-    """The amount of log kept after compaction, so that a briefly absent follower can catch up without a snapshot."""
+    kept_tail_bytes: int = 16 << 20
+    """The most log that a replica keeps after a snapshot, so that a briefly absent follower needs no large snapshot."""
     log_memory_bytes: int = 16 << 20
     """The memory that the durable entries of all replicas on a node share. Older entries are read from the journal."""
-    snapshot_log_bytes: int = 64 << 20
-    """The log growth that triggers a snapshot. The growth must also exceed twice the previous snapshot's size."""
+    snapshot_log_bytes: int = 3 << 20
+    """The log that a restart may have to apply in all groups of a node together, beyond twice their snapshots' size."""
     segment_bytes: int = SEGMENT_BYTES
-    """The size at which the journal starts a new segment file."""
+    """The largest size at which the journal starts a new segment file. It is lower while the logs are short."""
     snapshot_chunk_bytes: int = 256 << 10
     snapshot_window_bytes: int = 4 << 20
     """The limit on unconfirmed snapshot bytes per follower. On a narrow link, `BulkWindow` allows fewer."""

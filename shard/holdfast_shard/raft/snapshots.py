@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from .disk import TEMPORARY_SUFFIX, AppendFile, Disk, ReadFile
@@ -211,27 +211,23 @@ class _Draft:
         self._buffers.clear()
         self._buffered_bytes = 0
 
-    def seal(self) -> None:
-        """Write and sync all remaining data, and close the file. It keeps its temporary name."""
+    def end(self) -> Callable[[], None]:
+        """Write all remaining data. Return the function that syncs it, which may run in another thread."""
         self._flush()
         assert self._file is not None
-        try:
-            self._file.sync()
-        except DiskError:
-            self.abort()
-            raise
-        self._file.close()
+        return self._file.sync
 
-    def publish(self) -> None:
+    def rename(self) -> None:
+        """Give the synced file its final name, which is durable after the next sync of the directory."""
+        assert self._file is not None
+        self._file.close()
         self.disk.rename(self.temporary, self.name)
-        self.disk.sync_directory()
         self._file = None
 
     def abort(self) -> None:
-        """Delete the temporary file. This has no effect if the draft was already aborted or published."""
+        """Delete the temporary file. This has no effect if the draft was already aborted or renamed."""
         if self._file is not None:
-            self._file.close()
-            self._file = None
+            self._file = None  # Another thread may be syncing the file, which closes with its last reference.
             self.disk.remove(self.temporary)
 
 
@@ -244,6 +240,7 @@ class SnapshotWriter:
         self._index = index
         self._term = term
         self._voters = voters
+        self._crc = 0
         header = _HEADER.pack(MAGIC if voters is None else MAGIC_WITH_VOTERS, store.group, index, term)
         draft.write(header + _CRC.pack(zlib.crc32(header)))
         if voters is not None:
@@ -259,14 +256,29 @@ class SnapshotWriter:
 
     def finish(self) -> Snapshot:
         """Complete the file, make it durable under its final name, and delete older snapshots."""
+        try:
+            for sync in self.finish_in_steps():
+                sync()
+        except DiskError:
+            self.abort()
+            raise
+        return self.open()
+
+    def finish_in_steps(self) -> Iterator[Callable[[], None]]:
+        """Do the work of `finish`, but yield each sync. The caller must run it, in any thread, before it continues."""
         draft = self._draft
         draft.write(_CHUNK.pack(_END, zlib.crc32(_CRC.pack(_END))))
-        crc = draft.crc
-        draft.write(_CRC.pack(crc))
-        draft.seal()
-        draft.publish()
+        self._crc = draft.crc
+        draft.write(_CRC.pack(self._crc))
+        yield draft.end()
+        draft.rename()
+        yield draft.disk.sync_directory
         self._store.remove_older(self._index)
-        return Snapshot(draft.disk, draft.disk.open(draft.name), draft.name, self._index, self._term, crc, self._voters)
+
+    def open(self) -> Snapshot:
+        """Open the finished snapshot."""
+        disk, name = self._draft.disk, self._draft.name
+        return Snapshot(disk, disk.open(name), name, self._index, self._term, self._crc, self._voters)
 
     def abort(self) -> None:
         self._draft.abort()
@@ -290,15 +302,17 @@ class SnapshotReceiver:
         Older snapshots are kept until `SnapshotStore.remove_older` is called, in case the state machine cannot load
         this one (see `Snapshot.discard`).
         """
-        self._draft.seal()
         try:
+            sync = self._draft.end()
+            sync()
             snapshot = self._store.verify(self._draft.temporary)
             if (snapshot.index, snapshot.term, snapshot.size, snapshot.crc) != self._announced:
                 raise SnapshotDamaged(f"{self._draft.name}: does not match the snapshot that was announced")
-        except SnapshotDamaged:
+        except (SnapshotDamaged, DiskError):
             self._draft.abort()
             raise
-        self._draft.publish()
+        self._draft.rename()
+        self._draft.disk.sync_directory()
         return snapshot.renamed(self._draft.name)
 
     def abort(self) -> None:

@@ -116,6 +116,29 @@ async def test_syncs_return_to_the_event_loop_when_the_disk_has_recovered(driver
     assert threads[0] is not threading.current_thread() is threads[-1]
 
 
+async def test_commits_continue_during_the_syncs_of_a_snapshot(driver):
+    compaction, syncing, may_end = (
+        driver.engine.host.replicas[1].compaction,
+        threading.Semaphore(0),
+        threading.Semaphore(0),
+    )
+
+    def hold_in_thread():
+        if threading.current_thread() is not threading.main_thread():
+            syncing.release()
+            may_end.acquire(timeout=30)
+
+    driver.disk.on_sync = hold_in_thread
+    driver.engine.host.begin_snapshot(1)
+    driver.engine.wake()
+    for writes in (1, 2):  # The file, and then the directory.
+        await until(lambda: syncing.acquire(blocking=False))
+        await driver.write(1)
+        assert (len(driver.replies), compaction.snapshot) == (writes, None)
+        may_end.release()
+    await until(lambda: compaction.snapshot)
+
+
 async def test_commits_continue_during_the_directory_sync_whose_failure_stops_the_node():
     driver, may_end = Driver(replace(CONFIG, segment_bytes=8192)), threading.Event()
 

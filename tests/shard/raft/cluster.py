@@ -24,6 +24,11 @@ TEST_CONFIG = ReplicaConfig()
 TURNS_MAX = 400_000
 
 
+def finish(job: SnapshotJob) -> None:
+    while not job.step(1.0):
+        pass
+
+
 class Recorder:
     """A state machine that records the entries that it applies."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 from holdfast_shard.raft import ReplicaConfig
 from tests.shard.raft.cluster import Cluster
@@ -17,6 +18,7 @@ SMALL = ReplicaConfig(
     append_bytes=1_500,
     apply_bytes=3_000,
 )
+FREQUENT_SNAPSHOTS = replace(SMALL, kept_tail_bytes=1_000, snapshot_log_bytes=2_000)
 
 
 class Schedule:
@@ -28,7 +30,7 @@ class Schedule:
 
     def __init__(self, seed: int, *, size: int = 3, groups: dict[int, list[int]] | None = None, spare: int = 0) -> None:
         self.rng = random.Random(seed)
-        self.cluster = self.cluster_type(size, groups=groups, spare=spare, seed=seed, config=SMALL)
+        self.cluster = self.cluster_type(size, groups=groups, spare=spare, seed=seed, config=FREQUENT_SNAPSHOTS)
         self.cluster.load_s = seed % 4 * 0.3
         self.pending: list[tuple[int, int, int, int, bytes]] = []
         """The unacknowledged proposals, as (node, group, index, term, payload)."""

@@ -12,7 +12,7 @@ from holdfast_shard.raft.compaction import LOG_OVERRUN_FACTOR
 from holdfast_shard.raft.messages import SnapshotChunk, decode
 from holdfast_shard.raft.reconfiguration import LEARNER_STALL_S
 from holdfast_shard.raft.snapshot_turn import IDLE_TURN_S
-from tests.shard.raft.cluster import Cluster
+from tests.shard.raft.cluster import Cluster, finish
 from tests.shard.raft.schedules import SMALL
 
 SLOW = ReplicaConfig(heartbeat_s=1.0, election_min_s=3.0, election_max_s=4.0)
@@ -209,7 +209,7 @@ def loading_newcomer(voters: int = 1, config: ReplicaConfig = SMALL):
     begin_teaching(cluster, newcomer.number)
     leader = cluster.elect().host
     cluster.run_until(lambda: bool(leader.jobs))
-    assert leader.take_snapshot_jobs()[0].step(1.0)
+    finish(leader.take_snapshot_jobs()[0])
     cluster.run_until(lambda: bool(newcomer.host.jobs))
     (job,) = newcomer.host.take_snapshot_jobs()
     cluster.snapshot_jobs = True

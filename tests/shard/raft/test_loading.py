@@ -15,7 +15,7 @@ def loading_follower():
     cluster.load_s = LOAD_S
     cluster.put(b"first")
     behind, other = sorted(cluster.nodes.keys() - {cluster.elect().number})
-    cluster.replica(other).compaction.start_if_due = lambda: None
+    cluster.replica(other).compaction.begin = lambda: None
     cluster.crash(behind)
     for _ in range(40):
         cluster.put(bytes(1000))

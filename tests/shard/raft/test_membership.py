@@ -6,7 +6,7 @@ import pytest
 
 from holdfast_shard.raft import Role, VoterList
 from holdfast_shard.raft.log import CONFIG, has_known_type
-from tests.shard.raft.cluster import Cluster
+from tests.shard.raft.cluster import Cluster, finish
 from tests.shard.raft.schedules import SMALL
 
 
@@ -79,7 +79,7 @@ def test_snapshot_has_the_voters_as_of_its_index_and_not_those_of_a_later_entry(
     cluster.settle()
     assert cluster.configure([1, 2, 3]) == ""
     compaction = cluster.replica(leader).compaction
-    assert compaction.begin().step(1.0)
+    finish(compaction.begin())
     assert compaction.snapshot.voters.voters == (1, 2, 3, 4)
 
 

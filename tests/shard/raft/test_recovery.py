@@ -8,11 +8,12 @@ from collections.abc import Iterable
 import pytest
 
 from holdfast_shard.raft import LogDamaged, MultiRaftHost, ReplicaConfig
-from holdfast_shard.raft.compaction import CHUNKS_PER_STEP, LOG_OVERRUN_FACTOR, LOG_PER_SNAPSHOT
+from holdfast_shard.raft.compaction import CHUNKS_PER_STEP, LOG_OVERRUN_FACTOR
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.log import Log
 from holdfast_shard.raft.messages import Append, decode
 from holdfast_shard.raft.recovery import RecoveredGroup
+from holdfast_shard.raft.snapshot_budget import LOG_PER_SNAPSHOT
 from holdfast_shard.raft.snapshots import SnapshotStore
 from tests.shard.raft.cluster import Cluster, Node, Recorder
 from tests.shard.raft.schedules import SMALL
@@ -63,7 +64,7 @@ def test_compaction_bounds_log_memory_under_load() -> None:
     assert all(node.host.replicas[1].compaction.snapshots_taken >= 3 for node in cluster.alive())
     snapshot = cluster.nodes[1].host.replicas[1].compaction.snapshot
     assert snapshot is not None
-    assert largest < SMALL.kept_tail_bytes + 2 * max(SMALL.snapshot_log_bytes, snapshot.size)
+    assert largest < SMALL.kept_tail_bytes + SMALL.snapshot_log_bytes + 2 * snapshot.size
     cluster.crash(1)
     node = cluster.start(1)
     assert node.host.replicas[1].applied_index == snapshot.index
@@ -72,7 +73,7 @@ def test_compaction_bounds_log_memory_under_load() -> None:
 
 
 def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None:
-    cluster = Cluster(1, config=ReplicaConfig(snapshot_log_bytes=10_000))
+    cluster = Cluster(1, config=ReplicaConfig(snapshot_log_bytes=10_000, kept_tail_bytes=1_000))
     host = cluster.elect().host
     log, compaction = host.replicas[1].log, host.replicas[1].compaction
     while compaction.snapshot is None or compaction.snapshot.size < 10_000:
@@ -80,7 +81,7 @@ def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None
     snapshot, cluster.snapshot_jobs = compaction.snapshot, False
     while not host.take_snapshot_jobs():
         cluster.put(bytes(1000))
-    assert 0 < log.bytes_after(snapshot.index) - LOG_PER_SNAPSHOT * snapshot.size < 2000
+    assert 0 < log.bytes_after(snapshot.index) - LOG_PER_SNAPSHOT * snapshot.size - 10_000 < 2000
     while not compaction.is_overrun:
         cluster.put(bytes(1000))
     assert 0 < log.bytes_after(snapshot.index) - LOG_OVERRUN_FACTOR * snapshot.size < 2000
