@@ -17,6 +17,7 @@ from holdfast_common.protocol.stream import Connection, turn_end
 
 from ..overload import Overload
 from .group import GroupDispatch
+from .pacing import ROUND_GROUPS_MIN
 from .records import Outcome, PendingBatch
 
 EXPIRE_EVERY_S = 0.02
@@ -68,6 +69,10 @@ class Groups:
         """The groups that delay writes. All delays end with the earliest, so that a node wakes once for them."""
         self._delay_timer: asyncio.TimerHandle | None = None
         self._delay_ends_at = inf
+        self._round: dict[GroupDispatch, None] = {}
+        """The groups that were sent small writes together and have not responded yet. Other small writes wait for them,
+        so that the nodes get all groups' entries in one turn and one sync (ADR 8)."""
+        self._round_began_at = -inf
         self._stalled: set[GroupDispatch] = set()
         self.has_stalled = False
         """Whether any shard group is stalled. The value may be ``EXPIRE_EVERY_S`` old."""
@@ -271,11 +276,16 @@ class Groups:
     def _process_scheduled(self) -> None:
         now = self._loop.time()
         scheduled, self._scheduled = self._scheduled, {}
+        if self._round:
+            self._leave_round(scheduled, now)
+        sent: dict[GroupDispatch, None] = {}
         for dispatch in scheduled:
             if dispatch.unanswered:
-                dispatch.send_queued(now)
-                if dispatch.is_delaying:
+                dispatch.send_queued(now, self._round_began_at)
+                if dispatch.delayed_until:
                     self._schedule_delay_end(dispatch, now)
+                if dispatch.group_requests and dispatch.is_collecting(now):
+                    sent[dispatch] = None
             while dispatch.group_requests:
                 group_requests, dispatch.group_requests = dispatch.group_requests, []
                 for group_request in group_requests:
@@ -287,22 +297,39 @@ class Groups:
                         node.send(group_request.kind, dispatch.group, group_request.request, group_request.body)
             if dispatch.outcomes:
                 self._deliver_all(dispatch)
+        if len(sent) >= ROUND_GROUPS_MIN and not self._round:
+            self._round, self._round_began_at = sent, now
+
+    def _leave_round(self, scheduled: dict[GroupDispatch, None], now: float) -> None:
+        """Remove the groups that have responded from the round. After the last, schedule those that wait."""
+        for dispatch in scheduled:
+            if dispatch in self._round and not dispatch.is_collecting(now):
+                del self._round[dispatch]
+        if not self._round:
+            scheduled.update(self._take_delaying())
 
     def _schedule_delay_end(self, dispatch: GroupDispatch, now: float) -> None:
         """Make the shared timer fire by the time this group must send the writes that it delays for batching."""
         self._delaying_dispatches[dispatch] = None
-        if dispatch.pacer.send_by < self._delay_ends_at:
+        if dispatch.delayed_until < self._delay_ends_at:
             if self._delay_timer is not None:
                 self._delay_timer.cancel()
-            self._delay_ends_at = dispatch.pacer.send_by
+            self._delay_ends_at = dispatch.delayed_until
             self._delay_timer = self._loop.call_later(self._delay_ends_at - now, self._end_delays)
 
     def _end_delays(self) -> None:
-        self._delay_timer, self._delay_ends_at = None, inf
-        delaying, self._delaying_dispatches = self._delaying_dispatches, {}
-        for dispatch in delaying:
+        for dispatch in self._take_delaying():
             dispatch.pacer.end_delay()
             self._wake(dispatch)
+
+    def _take_delaying(self) -> dict[GroupDispatch, None]:
+        """End the round and the timer, and return the groups that have delayed writes."""
+        if self._delay_timer is not None:
+            self._delay_timer.cancel()
+        self._delay_timer, self._delay_ends_at = None, inf
+        self._round, self._round_began_at = {}, -inf
+        delaying, self._delaying_dispatches = self._delaying_dispatches, {}
+        return delaying
 
     def _expire(self) -> None:
         """Fail the batches that are past their deadline. This runs on a timer while any group is busy."""

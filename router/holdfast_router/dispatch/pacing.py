@@ -1,4 +1,4 @@
-"""Sans-io rules for briefly delaying the small writes of many connections, so that they share a log entry (ADR 8)."""
+"""Sans-io rules for briefly delaying small writes, so that they share a log entry or a node's sync (ADR 8)."""
 
 from __future__ import annotations
 
@@ -14,6 +14,12 @@ BUSY_INTERVAL_S: Final = 0.004
 """The longest mean interval between the writes to a group at which the group counts as busy."""
 CONTENDED_S: Final = 1.0
 """How long after a sign of a tenant's waiters a group delays none of that tenant's writes."""
+
+ROUND_GROUPS_MIN: Final = 4
+"""The number of groups that must be sent small writes at once for a round to begin. A router with time to spare sends
+each write as it arrives."""
+ROUND_TRIPS_PER_ROUND: Final = 2
+"""The longest time for which a round delays a group's writes, in round trips of that group."""
 
 _INTERVAL_S_MAX: Final = 0.1
 """The limit on a measured interval. It keeps the mean from staying high for long after an idle period."""
@@ -40,6 +46,8 @@ class Pacer:
     def __init__(self) -> None:
         self.send_by = 0.0
         """The earliest time at which the patience of a queued write ends."""
+        self.is_urgent = False
+        """Whether a queued write must not wait for other groups."""
         self._arrivals = Arrivals(_INTERVAL_S_MAX)
         self._contended_until: dict[int, float] = {}
         """The time until which each tenant counts as having waiters."""
@@ -51,14 +59,16 @@ class Pacer:
         ``is_first`` is true if no other write is queued.
         """
         self._arrivals.add(now)
-        may_delay = interval_s >= ROUND_TRIPS_MIN * round_trip_s and now >= self._contended_until.get(tenant, now)
+        is_contended = now < self._contended_until.get(tenant, now)
+        self.is_urgent = is_contended or (self.is_urgent and not is_first)
+        may_delay = interval_s >= ROUND_TRIPS_MIN * round_trip_s and not is_contended
         delay_s = min(interval_s * DELAY_FRACTION, DELAY_S_MAX) if may_delay else 0.0
         if is_first or now + delay_s < self.send_by:
             self.send_by = now + delay_s
 
     def end_delay(self) -> None:
         """End the delay of the writes that are queued now."""
-        self.send_by = -inf
+        self.send_by, self.is_urgent = -inf, True
 
     def on_contention(self, now: float, tenant: int) -> None:
         """Record that clients of a tenant wait for locks in this group. A delay would slow down every hand-over."""

@@ -87,10 +87,10 @@ def test_busy_group_delays_writes_until_the_patience_of_the_first_ends(interval_
     for at in (10.0, 10.001, 10 + delay_s - 0.0001):
         dispatch.submit(write(at, interval_s))
         assert sent(dispatch, at) == []
-        assert dispatch.is_delaying
+        assert dispatch.delayed_until
         assert dispatch.pacer.send_by == pytest.approx(10 + delay_s)
     assert [count_of(request) for request in sent(dispatch, dispatch.pacer.send_by)] == [3]
-    assert not dispatch.is_delaying
+    assert not dispatch.delayed_until
 
 
 @pytest.mark.parametrize(
