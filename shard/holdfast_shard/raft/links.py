@@ -51,6 +51,8 @@ class PeerLink:
         """Whether this node has noticed that the peer's heartbeats and heartbeat responses have stopped."""
         self.is_receiving = False
         """Whether a part of a message has arrived since this node's last heartbeat."""
+        self.needed_at = -inf
+        """The time of the last entries for a group whose majority needs the peer."""
         self.spare_sent_at = -inf
         """The time of the last batch of entries for the groups in which the peer is a spare follower."""
 

@@ -24,7 +24,7 @@ class ReplicaConfig:
     election_max_s: float = 1.2
     broken_link_s: float = 0.05
     """The maximum random delay between losing the connection to the leader and starting a pre-vote."""
-    spare_lag_s: float = 0.010
+    spare_lag_s: float = 0.025
     """The interval at which entries are sent to a spare follower, which is a follower that the quorum does not need."""
     inflight_bytes: int = 8 << 20
     """The limit on unacknowledged entry bytes per follower. One entry may always be in flight, regardless of its

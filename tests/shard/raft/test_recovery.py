@@ -58,7 +58,7 @@ def test_node_restarted_under_load_catches_up() -> None:
 def test_compaction_bounds_log_memory_under_load() -> None:
     cluster = Cluster(3, config=SMALL)
     largest = 0
-    for n in range(300):
+    for n in range(400):
         cluster.put(b"%d:" % n + bytes(400))
         largest = max(largest, *(node.host.replicas[1].log.size_bytes for node in cluster.alive()))
     assert all(node.host.replicas[1].compaction.snapshots_taken >= 3 for node in cluster.alive())
@@ -69,7 +69,7 @@ def test_compaction_bounds_log_memory_under_load() -> None:
     node = cluster.start(1)
     assert node.host.replicas[1].applied_index == snapshot.index
     cluster.settle()
-    assert len(cluster.machine(1).payloads()) == 300
+    assert len(cluster.machine(1).payloads()) == 400
 
 
 def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None:

@@ -48,7 +48,7 @@ def test_spare_followers_get_batches_without_delaying_commits(size):
     cluster.filter = count
     assert max(commit_times(cluster, 100)) <= ROUND_TRIP_S
     assert [appends[node.number] for node in followers[: size // 2]] == [100] * (size // 2)
-    assert all(9 <= appends[node.number] <= 11 for node in followers[size // 2 :])
+    assert all(abs(appends[node.number] - 0.1 / LAG_S) <= 1 for node in followers[size // 2 :])
 
 
 def test_batches_of_all_groups_reach_a_spare_follower_in_one_message():
@@ -68,9 +68,32 @@ def test_batches_of_all_groups_reach_a_spare_follower_in_one_message():
         return True
 
     cluster.filter = record
-    for at in range(100):
+    for at in range(250):
         cluster.put(b"x", groups[at % len(groups)])
     assert batches[-5:] == [set(groups)] * 5
+
+
+def test_groups_of_one_leader_come_to_have_the_same_spare_follower():
+    cluster = Cluster(groups={1: [1, 2, 3], 2: [1, 2, 3]})
+    for group, slow in ((1, 2), (2, 3)):
+        if (leader := cluster.elect(group)).number != 1:
+            leader.host.transfer(group, 1, cluster.now)
+            cluster.run(0.2)
+        cluster.nodes[slow].sync_delay_s, cluster.nodes[5 - slow].sync_delay_s = 0.000001, 0.0
+        for _ in range(60):
+            cluster.put(b"x", group)
+
+    def spares():
+        return [
+            [peer for peer in (2, 3) if cluster.replica(1, group).replication.progress[peer].spare] for group in (1, 2)
+        ]
+
+    assert spares() == [[2], [3]]
+    for _ in range(60):
+        for group in (1, 2):
+            cluster.nodes[1].host.propose(group, b"x", cluster.now)
+        cluster.run(2 * ROUND_TRIP_S)
+    assert spares() in ([[2], [2]], [[3], [3]])
 
 
 def test_spare_follower_gets_last_entries_within_lag_limit():
@@ -103,7 +126,7 @@ def test_disconnected_follower_delays_no_commit():
 def test_follower_that_slows_down_becomes_spare():
     cluster, _, (fast, _) = busy()
     fast.sync_delay_s = 0.002
-    assert max(commit_times(cluster, 40)[10:]) <= ROUND_TRIP_S
+    assert max(commit_times(cluster, 60)[25:]) <= ROUND_TRIP_S
 
 
 def test_leadership_transfer_to_spare_follower_is_not_delayed():
