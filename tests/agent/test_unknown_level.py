@@ -87,6 +87,23 @@ def test_lock_left_again_without_leader_is_free_when_third_agent_releases_it() -
     assert third.world.counts()["held"] == 0
 
 
+def test_delegated_lock_left_by_a_reloaded_agent_without_leader_is_free_after_its_release() -> None:
+    first = machine_at(NEWEST)
+    wire = first.process()
+    for _ in range(2):
+        wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=TTL_MS).token))
+    token = held(wire, ttl_ms=TTL_MS).token
+    group = first.peer.core.group_of(A)
+    group.level, group.leader_announced_ms = 0, -inf  # A reload does not save them.
+    second, wire = restart_without_leader(first)
+    claim(wire, ClaimedHold(A, token, TTL_MS))
+    elect(second)
+    wire.ask(AgentMsg.RELEASE, Release(A, token))
+    second.settle()
+    wire.answer()
+    assert second.world.counts()["held"] == 0
+
+
 def test_delegated_lock_reclaimed_without_leader_is_kept() -> None:
     first = machine_at(NEWEST)
     wire = first.process()
