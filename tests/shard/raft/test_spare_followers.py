@@ -1,11 +1,13 @@
 """Tests that followers outside the fastest majority get entries in batches, and take over when they are needed."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
 from holdfast_shard.raft.elections import LAGGING_ENTRIES
 from holdfast_shard.raft.messages import Append, decode
+from holdfast_shard.raft.replication import READS_PER_STEP
 from tests.shard.raft.cluster import TEST_CONFIG, Cluster
 
 LAG_S = TEST_CONFIG.spare_lag_s
@@ -94,6 +96,17 @@ def test_groups_of_one_leader_come_to_have_the_same_spare_follower():
             cluster.nodes[1].host.propose(group, b"x", cluster.now)
         cluster.run(2 * ROUND_TRIP_S)
     assert spares() in ([[2], [2]], [[3], [3]])
+
+
+def test_follower_that_is_far_behind_catches_up_without_pauses():
+    cluster = Cluster(3, config=replace(TEST_CONFIG, log_memory_bytes=1000))
+    away = cluster.elect().number % 3 + 1
+    cluster.partition(away)
+    for _ in range(10 * READS_PER_STEP):
+        cluster.put(b"x")
+    cluster.run(0.2)
+    cluster.heal()
+    cluster.run_until(lambda: cluster.replica(away).last_index > 10 * READS_PER_STEP, limit_s=3 * LAG_S)
 
 
 def test_spare_follower_gets_last_entries_within_lag_limit():
