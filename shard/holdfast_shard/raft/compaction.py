@@ -181,7 +181,7 @@ class Compaction:
     @property
     def is_overrun(self) -> bool:
         """Whether the log has grown so much that nothing may postpone the next snapshot."""
-        return self.replay_bytes > self._overrun_bytes()
+        return self.replay_bytes > self.overrun_bytes
 
     @property
     def replay_bytes(self) -> int:
@@ -192,7 +192,8 @@ class Compaction:
     def snapshot_bytes(self) -> int:
         return self.snapshot.size if self.snapshot else 0
 
-    def _overrun_bytes(self) -> int:
+    @property
+    def overrun_bytes(self) -> int:
         config = self._config
         return LOG_OVERRUN_FACTOR * max(config.snapshot_log_bytes, config.kept_tail_bytes, self.snapshot_bytes)
 
@@ -247,7 +248,7 @@ class Compaction:
         positions = [position for position in self.catch_up_indexes() if position < index]
         if not positions:
             return index
-        lowest = self._replica.log.tail_start(index, self._overrun_bytes())
+        lowest = self._replica.log.tail_start(index, self.overrun_bytes)
         return min([index, *(position for position in positions if position >= lowest)])
 
     def close(self) -> None:

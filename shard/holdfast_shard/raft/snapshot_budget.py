@@ -20,15 +20,18 @@ A higher value spends less CPU time on snapshots, but a restart applies this muc
 
 def groups_over_budget(compactions: Iterable[Compaction], share_bytes: int) -> list[int]:
     """Return the groups that must take a snapshot now. Each group also adds `share_bytes` to the budget."""
-    excess_bytes, overdrawn = 0, []
+    groups, overdrawn, excess_bytes = [], [], 0
     for each in compactions:
-        # The other groups cannot make up for a group whose snapshot has begun or must wait.
-        if each.may_begin:
-            replay_bytes, allowed_bytes = each.replay_bytes, share_bytes + LOG_PER_SNAPSHOT * each.snapshot_bytes
-            excess_bytes += replay_bytes - allowed_bytes
-            if replay_bytes > allowed_bytes:
-                overdrawn.append((replay_bytes / allowed_bytes, replay_bytes, each.group))
-    groups = []
+        if not each.may_begin:
+            continue  # The other groups cannot make up for a group whose snapshot has begun or must wait.
+        replay_bytes, allowed_bytes = each.replay_bytes, share_bytes + LOG_PER_SNAPSHOT * each.snapshot_bytes
+        if 2 * replay_bytes > each.overrun_bytes:
+            # Idle groups lend it no more, because a slow disk or a transfer needs room to postpone the snapshot.
+            groups.append(each.group)
+            continue
+        excess_bytes += replay_bytes - allowed_bytes
+        if replay_bytes > allowed_bytes:
+            overdrawn.append((replay_bytes / allowed_bytes, replay_bytes, each.group))
     for _, replay_bytes, group in sorted(overdrawn, reverse=True):
         if excess_bytes <= 0:
             break

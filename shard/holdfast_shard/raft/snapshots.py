@@ -232,7 +232,7 @@ class _Draft:
 
 
 class SnapshotWriter:
-    """Writes a snapshot of this replica's own state. After DiskFull or DiskError, the snapshot is aborted."""
+    """Writes a snapshot of this replica's own state. If `write` or `finish` fails, the snapshot is aborted."""
 
     def __init__(self, store: SnapshotStore, draft: _Draft, index: int, term: int, voters: VoterList | None) -> None:
         self._store = store

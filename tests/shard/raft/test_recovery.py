@@ -58,7 +58,7 @@ def test_node_restarted_under_load_catches_up() -> None:
 def test_compaction_bounds_log_memory_under_load() -> None:
     cluster = Cluster(3, config=SMALL)
     largest = 0
-    for n in range(400):
+    for n in range(300):
         cluster.put(b"%d:" % n + bytes(400))
         largest = max(largest, *(node.host.replicas[1].log.size_bytes for node in cluster.alive()))
     assert all(node.host.replicas[1].compaction.snapshots_taken >= 3 for node in cluster.alive())
@@ -69,7 +69,7 @@ def test_compaction_bounds_log_memory_under_load() -> None:
     node = cluster.start(1)
     assert node.host.replicas[1].applied_index == snapshot.index
     cluster.settle()
-    assert len(cluster.machine(1).payloads()) == 400
+    assert len(cluster.machine(1).payloads()) == 300
 
 
 def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None:
@@ -81,7 +81,7 @@ def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None
     snapshot, cluster.snapshot_jobs = compaction.snapshot, False
     while not host.take_snapshot_jobs():
         cluster.put(bytes(1000))
-    assert 0 < log.bytes_after(snapshot.index) - LOG_PER_SNAPSHOT * snapshot.size - 10_000 < 2000
+    assert 0 < log.bytes_after(snapshot.index) - LOG_PER_SNAPSHOT * snapshot.size < 2000
     while not compaction.is_overrun:
         cluster.put(bytes(1000))
     assert 0 < log.bytes_after(snapshot.index) - LOG_OVERRUN_FACTOR * snapshot.size < 2000

@@ -76,6 +76,21 @@ def test_large_state_is_not_written_for_the_entries_of_other_groups():
     assert cluster.replica(1, 1).compaction.snapshots_taken == 1
 
 
+def test_group_that_borrows_from_idle_ones_leaves_room_for_a_slow_disk(monkeypatch):
+    monkeypatch.setattr(Recorder, "state_bytes", BUDGET_BYTES)
+    cluster = single_node(5, replace(CONFIG, kept_tail_bytes=BUDGET_BYTES))
+    host = cluster.nodes[1].host
+    for group in cluster.groups:
+        host.begin_snapshot(group)
+    cluster.run(0.2)
+    cluster.snapshot_jobs = False
+    while not host.jobs:
+        cluster.put(PAYLOAD)
+    for _ in range(BUDGET_BYTES // ENTRY_BYTES):
+        cluster.put(PAYLOAD)
+    assert host.jobs[0].may_wait
+
+
 def test_long_logs_of_an_older_release_are_replayed_once_and_then_the_disk_rests(monkeypatch):
     with monkeypatch.context() as older:
         older.setattr(journal, "SMALL_SEGMENT_BYTES", 10 * SEGMENT_BYTES)
