@@ -58,10 +58,16 @@ async def ordered_locks(
     def merged() -> list[_RankedLock]:
         return list(islice(merge(*(rows for rows, _ in results.values()), key=lambda row: row.merge_key), limit + 1))
 
+    def exhausted() -> set[int]:
+        return {group for group, count in Counter(row.group for row in merged()).items() if count == share}
+
     # Names spread evenly, so a group rarely has more than this share of a page. One that does is read again.
     share = limit + 1 if by_age or not cursor else min(limit + 1, 3 * limit // (2 * len(groups)) + 16)
     results = await _read_groups(groups, partial(read_first, share))
-    if crowded := [group for group, count in Counter(row.group for row in merged()).items() if count == share <= limit]:
+    truncated = {group for group, (rows, _) in results.items() if len(rows) == share <= limit}
+    # A group may have fewer locks at its second read, which can make another group's share too small.
+    while crowded := sorted(truncated & exhausted()):
+        truncated.difference_update(crowded)
         again, _ = await call_each(crowded, partial(read_first, limit + 1))
         results |= {group: again.get(group, (results[group][0], False)) for group in crowded}
     incomplete = [group for group in groups if group not in results or not results[group][1]]

@@ -58,6 +58,23 @@ async def test_group_that_has_whole_pages_is_read_again():
     assert await Groups(names[:450], names[450:460], [], names[460:]).names() == names
 
 
+async def test_locks_released_between_two_reads_of_a_page_hide_no_other_groups_locks():
+    first, released, kept = ([f"{letter}{number:03}" for number in range(100)] for letter in "abc")
+    groups = Groups([*first, *released], kept, [f"b{number}x" for number in range(60)], *[[]] * 7)
+    read, counts = groups.read, []
+
+    async def release_before_second_read(group, options):
+        counts.append(group)
+        if len(counts) > 2 * len(groups.clients) and group == 0:
+            while released:
+                groups.clients[0].release(released[-1], groups.tokens[released.pop()])
+        return await read(group, options)
+
+    groups.read = release_before_second_read
+    assert set(kept) <= set(await groups.names())
+    assert not released
+
+
 async def test_pages_follow_changes_while_the_index_is_built_used_and_expired(monkeypatch):
     monkeypatch.setattr(ranking, "ROWS_MAX", 50)
     groups, rng, last = Groups([f"{number:03}" for number in range(0, 1000, 2)]), Random(0), ""

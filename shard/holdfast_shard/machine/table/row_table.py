@@ -56,7 +56,7 @@ class RowTable(ClientTable):
         self.name_order = KeyOrder()
         """The order of the names in large slots. A hash tag can put any number of names in one slot."""
         self.listings: dict[int, Listing] = {}
-        """The order of all names of each tenant whose sorted list is being read. Not replicated."""
+        """The order of all names of each tenant whose sorted list is being read, by last read. Not replicated."""
         self.frees_left = 0
         """The number of expired holds and waiters that the current log entry may still free. The rest are left for the
         next log entry."""
@@ -108,12 +108,14 @@ class RowTable(ClientTable):
 
     def _update_listing(self, lock: Lock, is_added: bool) -> None:
         listing = self.listings.get(lock.tenant.number)
-        if listing is None:
-            return
-        if listing.expires_at < self.clock:
-            del self.listings[lock.tenant.number]
-        elif (lock.slot, lock.name) < listing.missing_from:
+        if listing is not None and (lock.slot, lock.name) < listing.missing_from:
             (listing.keys.add if is_added else listing.keys.remove)((lock.name, lock.slot))
+
+    def drop_expired_listing(self) -> None:
+        """Discard the listing that was read longest ago, if it has expired. There must be a listing."""
+        tenant = next(iter(self.listings))
+        if self.listings[tenant].expires_at < self.clock:
+            del self.listings[tenant]
 
     def ensure_claim_pool(self, tenant: Tenant, key: str) -> Lock:
         """Return the row at which the claims with this key wait, creating it if necessary."""
