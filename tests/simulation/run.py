@@ -463,7 +463,8 @@ def run(plan: Plan, *, trace: bool = False) -> Verdict:
     gc.disable()
     this = Run(plan, trace=trace)
     try:
-        return this.judge()
+        with mock.patch("holdfast_router.dispatch.groups.ROUND_GROUPS_MIN", 2):  # Plans have few groups.
+            return this.judge()
     finally:
         this.world.dispose()
         logging.disable(disabled)
