@@ -60,7 +60,8 @@ async def test_group_that_has_whole_pages_is_read_again():
 
 async def test_locks_released_between_two_reads_of_a_page_hide_no_other_groups_locks():
     first, released, kept = ([f"{letter}{number:03}" for number in range(100)] for letter in "abc")
-    groups = Groups([*first, *released], kept, [f"b{number}x" for number in range(60)], *[[]] * 7)
+    between = [[f"b{letter}{number}" for number in range(25)] for letter in "xy"]
+    groups = Groups([*first, *released], kept, *between, *[[]] * 6)
     read, counts = groups.read, []
 
     async def release_before_second_read(group, options):

@@ -59,7 +59,7 @@ def ranked_page(
 
 def _extend_listing(lock_table: LockTable, tenant: int, budget: ReadBudget) -> bool:
     """Add a bounded number of names to the tenant's index, and return whether it is complete."""
-    listing = lock_table.listings[tenant] = lock_table.listings.pop(tenant, None) or Listing()
+    listing = lock_table.listings[tenant] = lock_table.listings.pop(tenant, Listing())
     listing.expires_at = lock_table.clock + LISTING_TTL_MS
     (first_slot, lowest), rows_end = listing.missing_from, budget.rows_left - ROWS_MAX
     for slot in range(first_slot, SLOTS):
