@@ -112,7 +112,7 @@ def test_session_is_created_and_kept_in_two_steps(scene: Scene) -> None:
 def test_keepalive_leaves_out_a_silent_group_in_time_for_a_distant_caller(scene: Scene) -> None:
     scene.separate("router", "replicas")
     _, session = scene.operate("create_session", CreateSession(ttl_ms=30_000))
-    scene.router.router._groups.of_locks[2].send_queued = lambda now: None
+    scene.router.router._groups.of_locks[2].send_queued = lambda *_: None
     kept, _ = scene.operate("keep_session", KeepSession(session=session.session, seen=session.seen))
     assert (kept + 3) * ROUND_TRIP_S < 2, "the caller needs three round trips for TCP, TLS and its request"
 
@@ -126,7 +126,7 @@ def test_keepalive_does_not_start_again_when_a_group_with_its_locks_responds_lat
     scene.world.run(scene.world.now + 1)
     group, resume_at = scene.router.router._groups.of_locks[2], scene.world.now + 2 * ROUND_TRIP_S
     send_queued = group.send_queued
-    group.send_queued = lambda now: send_queued(now) if scene.world.now >= resume_at else None
+    group.send_queued = lambda *arguments: send_queued(*arguments) if scene.world.now >= resume_at else None
     kept, state = scene.operate("keep_session", KeepSession(session=session.session))
     assert len(state.locks) == 6
     assert (kept + 2) * ROUND_TRIP_S < 2, "the caller needs two round trips for TCP and its request"
