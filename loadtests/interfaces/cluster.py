@@ -46,7 +46,7 @@ def main() -> None:
         cluster.start(START_TIMEOUT_S)
         try:
             if groups != 2:
-                time.sleep(BALANCED_S)
+                time.sleep(BALANCED_S)  # The controller spreads the leaders meanwhile.
                 cluster.ready(START_TIMEOUT_S)
             elif leader_of(cluster, 1) == leader_of(cluster, 2):
                 continue

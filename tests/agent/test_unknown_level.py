@@ -41,6 +41,14 @@ def restart_without_leader(machine: Machine, *, shuts_down: bool = True) -> tupl
     return second, second.process()
 
 
+def delegated_token(machine: Machine) -> int:
+    """Reuse ``A`` until the agent grants it locally, and return the token with which it is then held."""
+    wire = machine.process()
+    for _ in range(2):
+        wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=TTL_MS).token))
+    return held(wire, ttl_ms=TTL_MS).token
+
+
 def elect(machine: Machine) -> None:
     machine.world.elect(1)
     machine.settle()
@@ -89,10 +97,7 @@ def test_lock_left_again_without_leader_is_free_when_third_agent_releases_it() -
 
 def test_delegated_lock_left_by_a_reloaded_agent_without_leader_is_free_after_its_release() -> None:
     first = machine_at(NEWEST)
-    wire = first.process()
-    for _ in range(2):
-        wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=TTL_MS).token))
-    token = held(wire, ttl_ms=TTL_MS).token
+    token = delegated_token(first)
     group = first.peer.core.group_of(A)
     group.level, group.leader_announced_ms = 0, -inf  # A reload does not save them.
     second, wire = restart_without_leader(first)
@@ -106,10 +111,7 @@ def test_delegated_lock_left_by_a_reloaded_agent_without_leader_is_free_after_it
 
 def test_delegated_lock_reclaimed_without_leader_is_kept() -> None:
     first = machine_at(NEWEST)
-    wire = first.process()
-    for _ in range(2):
-        wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=TTL_MS).token))
-    token = held(wire, ttl_ms=TTL_MS).token
+    token = delegated_token(first)
     second, wire = restart_without_leader(first, shuts_down=False)
     claim(wire, ClaimedHold(A, token, TTL_MS))
     elect(second)

@@ -19,7 +19,7 @@ import os, sys, time
 for _ in range(70):
     with open("/dev/zero", "rb") as file:
         file.read(1 << 20)
-    time.sleep(0.1)
+    time.sleep(0.1)  # The slow start is the subject of the test.
 os.execv(sys.argv[1], sys.argv[1:])
 """
 
