@@ -20,6 +20,8 @@ from holdfast_common.protocol.messages import Msg, Welcome
 from tests.simulation.processes import TIMEOUT_S
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from tests.simulation.agents import Machine
 
 UNREAD_S = (0.0, 0.0, 0.002, 0.02, 0.1)
@@ -31,11 +33,13 @@ ATTEND_READ = 0.3
 class SimulatedSocket:
     """Both ends of a connection: the client's ``Connection`` and the agent's ``Outlet``."""
 
-    def __init__(self, machine: Machine, identity: str, on_lost) -> None:
+    def __init__(self, machine: Machine, identity: str, on_lost, is_reading: Callable[[], bool]) -> None:
         self._machine = machine
         self._loop = machine.process.loop
         self.identity = identity
         self._on_lost = on_lost
+        self._is_reading = is_reading
+        self._unread_losses = deque()
         self._number = 0
         self._response = self._loop.create_future()
         self._is_reset = self._is_closed = False
@@ -55,6 +59,7 @@ class SimulatedSocket:
         self.has_sent = not self._is_reset
         if self._is_reset:
             raise BrokenPipeError(errno.EPIPE, "broken pipe")
+        self._process_losses()
         self._number += 1
         self._response = self._loop.create_future()
         self._requests.append((kind, self._number, body))
@@ -87,11 +92,17 @@ class SimulatedSocket:
         self._has_attend = False
 
     def read_losses(self):
-        """Report the agent's end. Losses are processed as they arrive."""
+        """Process the unread losses, and report the agent's end."""
+        self._process_losses()
         if self._has_attend and self._machine.delays.random() < ATTEND_READ:
             self._read_attend()
         if self._is_reset:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
+
+    def _process_losses(self):
+        while self._unread_losses:
+            self.calm += 1
+            self._on_lost(self._unread_losses.popleft())
 
     async def listen(self):
         self._response = self._loop.create_future()
@@ -112,8 +123,9 @@ class SimulatedSocket:
         if self._is_closed:
             return
         if kind == AgentMsg.LOST:
-            self.calm += 1
-            self._on_lost(decode_lost(body))
+            self._unread_losses.append(decode_lost(body))
+            if self._is_reading() or not self._response.done():
+                self._process_losses()
         elif number == self._number and not self._response.done():
             self._response.set_result((kind, body))
 
@@ -198,6 +210,8 @@ class SimulatedLink:
         self._connecting = asyncio.Lock()
         self._tasks: dict[asyncio.Task, None] = {}
         self._timer = None
+        self.is_reading = True
+        """Whether losses are processed as they arrive. A blocking client reads only during its requests and checks."""
         self.core = AgentCore(
             self, b"", TIMEOUT_S * 1000, clock=machine.process.boottime_ms, wall=machine.process.wall_ms
         )
@@ -259,7 +273,7 @@ class SimulatedLink:
     async def dial(self, limit_ms, on_lost):
         if not self.is_there():
             raise ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
-        return SimulatedSocket(self._machine, self._identity, on_lost)
+        return SimulatedSocket(self._machine, self._identity, on_lost, lambda: self.is_reading)
 
     async def pause(self, delay_ms):
         await asyncio.sleep(delay_ms / 1000)

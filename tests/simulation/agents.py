@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 from collections import deque
 from dataclasses import replace
@@ -39,13 +40,14 @@ from holdfast_common.protocol.frames import EventKind, Kind, Mode, Options, Reas
 from holdfast_common.protocol.levels import DELEGATING_LEVEL
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 from holdfast_common.protocol.messages import Msg
+from holdfast_common.protocol.security.lockid import LockID
 from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
 from tests.simulation.hung_holders import outlast
 from tests.simulation.processes import ROUTER_PORT, known_by_name
-from tests.simulation.release_plans import AgentEvent, Ending
+from tests.simulation.release_plans import AgentEvent, Ending, Reclaim
 from tests.simulation.tenures import must_keep
 from tests.simulation.watch import LATE_S, Terms
-from tests.simulation.workload import POOL_CAPACITY, Worker, judged_get
+from tests.simulation.workload import POOL_CAPACITY, TROUBLE, Worker, judged_get
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,6 +68,8 @@ SUSPENDED_S = 5.0
 """The pause of an agent that is replaced. Its programs' requests time out meanwhile, and go to the new agent."""
 SETTLE_S = 0.001
 SETTLE_LOOKS = 200
+RECOVERY_S = (0.5, 2.0)
+"""The range of times from the end of an outage to the restart of an agent, in which it may reach the group again."""
 
 
 async def with_agent(application: Applier, process: loop.Process) -> Callable[[str], Worker]:
@@ -502,6 +506,50 @@ class Program:
             ask = self._asks[-1]
             ask.runs_out |= not step.flag or ask.has_left_agent
             self._exit(keeps_sockets=False)
+
+    async def overlook(self, step: Step) -> None:
+        """Ignore a lock during an outage that ends after ``hold``, and then reclaim it from a new agent.
+
+        The lease has expired on the agent's clock, but not in the group. If the agent has handed the lock over, a
+        release by another client gives it a second holder. With ``flag``, that client first ends the lock's
+        delegation. The step needs a program and an agent of its own.
+        """
+        variation, leases, loop = Reclaim(step.number), self._watch.long_leases, self._process.loop
+        restart_at = loop.time() + step.hold + self._chance.uniform(*RECOVERY_S)
+        self._listens = False
+        lock = await self._acquire(self._ask(step, renews=Reclaim.UNRENEWED not in variation))
+        ask, hold, core = self._asks[-1], lock._hold, self._link.core
+        lock_id = LockID(core.tenant, step.name, hold.token).text(core.signing_key)  # ``lock.id`` would expose it.
+        deadlines_ms = [leases.deadline_ms(step.name, hold.token)]
+        if step.flag:
+            leases.recall(step.name)
+            await asyncio.sleep(STOP_S / 2)
+        if Reclaim.ADOPTED in variation:
+            await self._reclaim_from_next_agent(step.name, kills=False)
+            deadlines_ms.append(leases.deadline_ms(step.name, hold.token))
+        ask.given_up, self._link.is_reading = True, False  # The checks must not read the loss for the program.
+        await asyncio.sleep(0 if self._application.hurry else restart_at - loop.time())
+        has_expired = hold.deadline_ms <= core.clock()
+        # An agent passes on only the locks that it holds as it shuts down. Otherwise a release waits for the lease.
+        ask.runs_out |= has_expired or Reclaim.KILLED in variation
+        await self._reclaim_from_next_agent(step.name, kills=Reclaim.KILLED in variation)
+        deadlines_ms.append(leases.deadline_ms(step.name, hold.token))
+        ask.given_up, self._link.is_reading = False, True
+        if lock.held:
+            if has_expired:
+                self._watch.world.count("state: reclaimed after an overlooked loss")
+            leases.take_over(ask, lock_id)
+            await asyncio.sleep(STOP_S)
+        if Reclaim.UNRENEWED in variation:
+            leases.check_not_renewed(ask, deadlines_ms[0], max(deadlines_ms))
+        await self._release(lock)
+
+    async def _reclaim_from_next_agent(self, name: str, *, kills: bool) -> None:
+        machine, down_s = self._machine, self._chance.choice((0.0, STOP_S / 2))
+        await (machine.kill(down_s) if kills else machine.restart(down_s))
+        for _ in range(2):  # The first request fails on the old connection, and closes it without reading from it.
+            with contextlib.suppress(*TROUBLE):
+                await self._get(name)
 
     async def hang(self, step: Step) -> None:
         lock = await self._acquire(self._ask(step)._with_max_duration(step.hold))

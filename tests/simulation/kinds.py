@@ -14,7 +14,7 @@ from tests.simulation.key_plans import with_keys
 from tests.simulation.machine_plans import draw_machine_plan
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
 from tests.simulation.rebalancing import with_rebalancing
-from tests.simulation.release_plans import with_long_holders
+from tests.simulation.release_plans import with_long_holders, with_overlooked_losses
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
 from tests.simulation.tenures import SURVIVED
@@ -60,7 +60,7 @@ def _locks(seed: int) -> Plan:
 
 def _releases(seed: int) -> Plan:
     # These plans change no groups, because a long lease that is left behind would pin its slot.
-    return with_long_holders(_small(seed, recipes=0.0))
+    return _sometimes(with_long_holders(_small(seed, recipes=0.0)), overlooked_losses=(with_overlooked_losses, 0.4))
 
 
 def _recipes(seed: int) -> Plan:

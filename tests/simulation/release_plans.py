@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 
 from holdfast_common.protocol.limits import DELEGATED_TTL_MS_MAX
-from tests.simulation.plan import Client, Plan, Step
+from tests.simulation.plan import Client, Fault, Plan, Step
 
 PREFIX = "long/"
 """The prefix of the names that the operator never breaks, because that would hide a lost release."""
 LONG_TTLS_S = (DELEGATED_TTL_MS_MAX / 1000, 3600.0)
 LENT_TTLS_S = (0.3, 0.6, 1.0)
 STEPS_PER_WORKER = 4
+OUTAGES = ("pause_all", "kill_all", "power_all", "cut_all")
+"""The faults during which a group's clock stands still, so that a lease ends sooner on an agent's clock."""
+OVERLOOKING_AGENTS = 3
+OVERLOOKED_TTL_S = 4.0
+RECLAIMED_S = 4.0
+"""The time for which the fault phase continues after the outage, because programs skip their pauses after it."""
 
 
 class AgentEvent(IntEnum):
@@ -39,6 +45,45 @@ class Ending(IntEnum):
     """Another client breaks the lock without ``now``."""
     EXIT = 4
     """The program of an agent is killed after its deadline. A direct client only exits through a fault."""
+
+
+class Reclaim(IntFlag):
+    """The variation of an ``overlook`` step. It is the step's ``number``."""
+
+    ADOPTED = 1
+    """The agent also restarts before the outage, so that the lock expires in an agent that has adopted it."""
+    KILLED = 2
+    """The agent is killed after the outage, instead of being shut down."""
+    UNRENEWED = 4
+    """The lock has ``renew=False``."""
+
+
+def with_overlooked_losses(plan: Plan) -> Plan:
+    """Add an outage that outlasts a TTL, and agents that restart after it, before their programs have read the loss."""
+    chance = random.Random(f"{plan.seed}/overlooked losses")
+    at = round(chance.uniform(3.0, max(plan.faults_end, 3.0) + 3.0), 3)
+    outage = Fault(at, chance.choice(OUTAGES), seconds=round(OVERLOOKED_TTL_S + chance.uniform(0.2, 2.0), 3))
+
+    def client() -> Client:
+        lead_s = chance.uniform(0.8, 1.5)
+        step = Step(
+            "overlook",
+            f"{PREFIX}{chance.getrandbits(32):x}",
+            ttl=OVERLOOKED_TTL_S,
+            wait=1.0,
+            hold=lead_s + outage.seconds,
+            think=at - lead_s,
+            flag=chance.random() < 0.75,
+            number=chance.getrandbits(len(Reclaim)),
+        )
+        return Client(False, ((step,),), agent=True)
+
+    return replace(
+        plan,
+        clients=(*plan.clients, *(client() for _ in range(OVERLOOKING_AGENTS))),
+        faults=(*plan.faults, outage),
+        lasts_s=max(plan.lasts_s, at + outage.seconds + RECLAIMED_S),
+    )
 
 
 def with_long_holders(plan: Plan) -> Plan:

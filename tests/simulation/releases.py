@@ -3,8 +3,9 @@
 - A released lock becomes free, even if the release has raised an error.
 - A client that has renewed a lock by its LockID relies on it as any holder does, until a program releases it.
 - After the first client's deadline, that client hands the lock over. A release by LockID then frees it at once.
+- A reclaim from a new agent does not renew a lock that has ``renew=False``.
 
-The first and the last rule do not apply if the first client has died, or if its agent was killed, was replaced while it
+The first and third rules do not apply if the first client has died, or if its agent was killed, was replaced while it
 was suspended, or could not reach the service as it shut down (``Ask.runs_out``). Below level 3, nothing is handed over.
 Nor is a lock that is broken, or renewed after its agent has stopped. Below level 5, a new agent cannot release a lock
 that was renewed by its LockID.
@@ -22,6 +23,7 @@ from holdfast.errors import LockLost, LockTimeout, NotHeld
 from holdfast_agent.core import SWEEP_MS
 from holdfast_common.protocol.frames import SDK_HELD
 from holdfast_common.protocol.levels import DELEGATING_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.limits import TTL_MS_MIN
 from holdfast_shard.machine.table.rows import DelegatedHold, Hold
 from tests.simulation.callers import Grant, clocks
 from tests.simulation.failures import NoProgress
@@ -36,12 +38,15 @@ if TYPE_CHECKING:
 
 FREED = "a released lock becomes free"
 FREED_AT_ONCE = "a release by LockID frees a lock that was handed over"
+NOT_RENEWED = "a reclaim does not renew a lock that must expire"
 DELIVERED_S = 20.0
 """The time without faults within which a release or a hand-over must reach the group."""
 RENEWED_TTL_S = 3600.0
 SWEPT_S = 1.2 * SWEEP_MS / 1000
 """The time after a deadline within which clients and agents have cleaned up."""
 POLL_S = 0.1
+RECLAIM_SLACK_MS = 3 * TTL_MS_MIN
+"""The time that reclaims may add to a lease, because an agent reads a deadline with the shortest renewal."""
 
 
 class Releases:
@@ -135,6 +140,47 @@ class Releases:
                 await self._reuse(first)
         finally:
             is_over.set()
+
+    def deadline_ms(self, name: str, token: int) -> int:
+        """Return the end of a lease on its group's clock, or 0 if the group has no such hold."""
+        hold = self._hold(name, token)
+        return 0 if hold is None else hold.lease.deadline
+
+    def check_not_renewed(self, ask: Ask, granted_ms: int, reclaimed_ms: int) -> None:
+        """Compare the deadlines of a lock with ``renew=False`` after its grant and after its reclaims."""
+        if granted_ms and reclaimed_ms > granted_ms + RECLAIM_SLACK_MS:
+            text = f"the lease of {ask.lock.name} of {ask.who} has grown by {reclaimed_ms - granted_ms} ms"
+            self._watch.violate(NOT_RENEWED, text)
+
+    def recall(self, name: str) -> None:
+        """Read a lock through another client, which ends its delegation."""
+
+        async def read() -> None:
+            with contextlib.suppress(*TROUBLE):
+                await self._client.get(name)
+
+        self._spawn(read)
+
+    def take_over(self, first: Ask, lock_id: str) -> None:
+        """Release a lock by its token and acquire it, as a script does that cleans up after an outage."""
+        name, who, watch = first.lock.name, f"successor of {first.who}", self._watch
+
+        async def take() -> None:
+            if watch.dismisses(name) is None:
+                return
+            with contextlib.suppress(*TROUBLE):
+                await self._client.release(lock_id)
+                lock = self._client.lock(name, ttl=1.0, wait=1.0, metadata=who)
+                ask = watch.asks(self._machine.process, lock, Terms(), who)
+                try:
+                    await lock.acquire()
+                finally:
+                    ask.gone()
+                ask.granted()
+                await asyncio.sleep(POLL_S)
+                await lock.release()
+
+        self._spawn(take)
 
     async def _reuse(self, first: Ask) -> None:
         self._world.count("state: object of a renewed lock reused")

@@ -222,6 +222,7 @@ RELEASE_STATES = (
     "freed at once by its LockID",
     "long lease freed by its release",
     "object of a renewed lock reused",
+    "reclaimed after an overlooked loss",
     "release redelivered beside a suspended agent",
     "renewal outlasted the first deadline",
     "renewed lock broken",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.plan import Client, Plan, Step
-from tests.simulation.release_plans import LONG_TTLS_S, PREFIX, AgentEvent, Ending
+from tests.simulation.plan import Client, Fault, Plan, Step
+from tests.simulation.release_plans import LONG_TTLS_S, PREFIX, AgentEvent, Ending, Reclaim
 from tests.simulation.run import run
 
 FREED = "long lease freed by its release"
@@ -43,3 +43,12 @@ def test_release_survives_a_restart_of_the_agent(event: str, ttl: float) -> None
 def test_release_is_redelivered_while_the_old_agent_is_suspended() -> None:
     step = Step("hold_long", f"{PREFIX}a", ttl=3600.0, hold=0.1, think=1.0, number=AgentEvent.REPLACEMENT)
     _check(step, "release redelivered beside a suspended agent")
+
+
+@pytest.mark.parametrize("variation", map(Reclaim, range(2 ** len(Reclaim))), ids=lambda each: each.name or "OWN")
+def test_lock_that_expired_only_in_its_agent_has_one_holder_after_a_reclaim(variation: Reclaim) -> None:
+    step = Step("overlook", f"{PREFIX}a", ttl=4.0, wait=1.0, hold=6.0, think=1.5, flag=True, number=variation)
+    outage = Fault(2.5, "pause_all", seconds=5.0)
+    verdict = run(Plan(1, 1, 1, (Client(False, ((step,),), agent=True),), (outage,), lasts_s=11.5))
+    assert verdict.violation == ""
+    assert verdict.counts["state: reclaimed after an overlooked loss"]

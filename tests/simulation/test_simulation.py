@@ -51,6 +51,7 @@ SAVED = {
     "hand-over-during-adoption": "an expired lock is handed over although an outage delays its adoption",
     "reclaim-before-leader-is-known": "a release frees a lock that was reclaimed before the agent knew the level",
     "node-stops-after-last-fault": "a node is restarted although its shutdown outlasts the faults",
+    "reclaim-after-overlooked-loss": "a reclaimed lock has one holder although it had expired in a former agent",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
