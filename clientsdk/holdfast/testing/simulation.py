@@ -327,14 +327,31 @@ class SyncSimulation(_BaseSimulation):
             self._wait_until_idle()
 
     @contextmanager
-    def skipping(self) -> Iterator[None]:
-        """Return a context in which the clock jumps to the next timer while this thread waits in a Holdfast call."""
+    def skipping(self, *, all_threads: bool = False) -> Iterator[None]:
+        """Return a context in which the clock jumps to the next timer while this thread waits in a Holdfast call.
+
+        Args:
+            all_threads: Whether the clock also jumps while a call waits in any other thread or in an event loop, such
+                as those in which Starlette's ``TestClient`` runs an application.
+        """
+        world = self._world
 
         def skip(done: threading.Event) -> bool:
             self._wait_until_idle()
-            return done.is_set() or self._world.step(inf)
+            return done.is_set() or world.step(inf)
 
-        with mock.patch.dict(self._world.clock_skippers, {threading.current_thread(): skip}):
+        def shared_skip(must_stay: Callable[[], bool]) -> bool:
+            with world.mutex:  # Another thread must not move the clock between the checks and the step.
+                world.schedule_due_work()
+                return not (must_stay() or self._threads_are_busy()) and world.step(inf)
+
+        with ExitStack() as patches:
+            patches.enter_context(mock.patch.dict(world.clock_skippers, {threading.current_thread(): skip}))
+            if all_threads:
+                patches.enter_context(mock.patch.object(world, "shared_skipper", shared_skip))
+                for transport in list(world.transports):
+                    if isinstance(transport, SimulatedAsyncTransport):
+                        transport.start_skipping()  # A call may be waiting already.
             yield
         self._wait_until_idle()
 

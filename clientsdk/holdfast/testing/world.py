@@ -47,6 +47,8 @@ class World:
         self.clock_skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
         """For each thread, a function that advances the clock while the thread's call waits, and returns whether it
         could."""
+        self.shared_skipper: Callable[[Callable[[], bool]], bool] | None = None
+        """The function that does so for every thread and event loop. Its argument can veto the jump."""
         self.delivery_count = 0
         self._last_activity_ms = boottime_ms()
         self.mutex = threading.RLock()
@@ -115,8 +117,8 @@ class World:
     def stall_error(self) -> Stalled:
         return Stalled(
             f"a call has waited for {self.stall_timeout_s:g} real seconds while the simulated clock stood still: make "
-            "it "
-            "within skipping(), call advance(), or heal() or resume() its client"
+            "it within skipping(), call advance(), or heal() or resume() its client. If a synchronous test makes the "
+            "call in another thread or an event loop, as TestClient does, use skipping(all_threads=True)"
         )
 
     def holders(self, name: str) -> list[Holder]:
