@@ -33,6 +33,7 @@ from holdfast_common.protocol.errors import (
 )
 from holdfast_common.protocol.frames import MEMORY, Reason
 from holdfast_common.protocol.process_info import ProcessInfo
+from holdfast_common.protocol.redact import escape_controls
 
 __all__ = [
     "AlreadyHeld",
@@ -72,6 +73,11 @@ def _parse_reason(name: str) -> Reason:
     return Reason[name.upper()]
 
 
+def _escaped_message(error: Exception) -> str:
+    """Format an error that quotes another client. Its ``args`` stay raw, because task queues rebuild it from them."""
+    return escape_controls(Exception.__str__(error))
+
+
 class LockLost(HoldfastError):
     """A lock that was held has been lost.
 
@@ -84,6 +90,7 @@ class LockLost(HoldfastError):
     """
 
     definite = False
+    __str__ = _escaped_message
 
     @accepts_message(
         rf"lock (?P<name>{QUOTED}) \(token (?P<token>\d+)\) was lost: (?P<reason>\w+)(: )?(?P<text>.*)",
@@ -108,6 +115,8 @@ class SessionLost(HoldfastError):
         names: The names of the locks that were lost with the session.
         text: An explanation, such as the ``reason`` that was passed to ``end_session``. It may be empty.
     """
+
+    __str__ = _escaped_message
 
     @accepts_message(r"the session was lost: (?P<reason>\w+)(: )?(?P<text>.*)", reason=_parse_reason, text=str)
     def __init__(self, reason: Reason, names: tuple[str, ...] = (), text: str = "") -> None:
@@ -191,6 +200,8 @@ class Deadlock(Rejected):
         name: The name of the lock that the caller waited for.
         names: The names of the locks that the tasks or threads of the cycle waited for.
     """
+
+    __str__ = _escaped_message
 
     @accepts_message(rf"lock (?P<name>{QUOTED}) was not acquired because", name=literal_eval)
     def __init__(self, name: str, names: tuple[str, ...] = (), text: str = "") -> None:

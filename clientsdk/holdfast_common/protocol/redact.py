@@ -1,4 +1,4 @@
-"""Hides secrets in reprs and messages, so that they do not appear in terminals, logs or debuggers."""
+"""Keeps secrets and control characters in reprs and messages out of terminals, logs and debuggers."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ _PARAMETER: Final = re.compile(r"([?&;][\w-]{0,32}(?:password|passwd|secret|api[
 _PRIVATE_KEY: Final = re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END|\Z)", re.DOTALL)
 _SECRETS: Final = (("hf_", _KEY), ("hfj_", _JOIN_TOKEN), ("=", _PARAMETER), ("-----", _PRIVATE_KEY), ("://", _PASSWORD))
 """Each pattern with a marker that all its matches contain in lower case. A search for the marker is much faster."""
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""The control characters, the separators of lines and paragraphs, and the characters that set the text direction."""
 
 
 def contains_api_key(text: str) -> bool:
@@ -40,6 +42,11 @@ def without_secrets(text: str) -> str:
         if marker in lowered:
             text = pattern.sub(rf"\1{REDACTED}", text)
     return text
+
+
+def escape_controls(text: str) -> str:
+    """Escape control characters as ``repr`` does, so that a client's text cannot forge a line or control a terminal."""
+    return _CONTROL.sub(lambda match: repr(match[0])[1:-1], text)
 
 
 def safe_message(message: str) -> str:
