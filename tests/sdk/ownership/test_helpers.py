@@ -114,3 +114,58 @@ async def test_helper_follows_an_acquire_that_was_called_before_the_release(hold
         await lock.release()
         await acquire
         assert await asyncio.create_task(read(lock)) == lock.token
+
+
+def notes_of(work, *arguments):
+    with pytest.raises((NotHeld, LockLost)) as raised:
+        work(*arguments)
+    return "".join(getattr(raised.value, "__notes__", ()))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_task_of_an_earlier_block_learns_why_it_has_no_token(holdfast_sim, kind):
+    lock = KINDS[kind](await holdfast.connect())
+    with contextlib.suppress(KeyError):
+        async with lock:
+            context = copy_context()
+            raise KeyError
+
+    async def notes():
+        return notes_of(token_of, lock)
+
+    assert not await asyncio.create_task(notes(), context=context)
+    async with lock:
+        assert "earlier block" in await asyncio.create_task(notes(), context=context)
+        assert "earlier block" in in_thread(context.run, notes_of, token_of, lock)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_thread_of_an_earlier_block_learns_why_it_has_no_token(holdfast_sync_sim, kind):
+    lock = KINDS[kind](holdfast.sync.connect())
+    with contextlib.suppress(KeyError), lock:
+        context = copy_context()
+        raise KeyError
+    assert not in_thread(context.run, notes_of, token_of, lock)
+    with lock:
+        assert "earlier block" in in_thread(context.run, notes_of, token_of, lock)
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_helper_of_an_earlier_call_learns_why_it_has_no_token_or_id(holdfast_sync_sim, kind):
+    lock = LOCKS[kind](holdfast.sync.connect())
+    context = lock(copy_context)()
+
+    @lock
+    def later_call():
+        assert "earlier block" in in_thread(context.run, notes_of, holdfast.current_token)
+        assert "earlier block" in in_thread(context.run, notes_of, lambda: lock.id)
+
+    later_call()
+
+
+def test_helper_of_a_running_block_that_has_released_gets_no_note(holdfast_sync_sim):
+    lock = holdfast.sync.connect().lock("a")
+    with lock:
+        lock.release()
+        in_thread(lock.acquire)
+        assert not in_thread(copy_context().run, notes_of, token_of, lock)
