@@ -107,8 +107,8 @@ class Program:
 
     path, has_routers = "agent.sock", False
 
-    def __init__(self):
-        self.world = World()
+    def __init__(self, world=None):
+        self.world = world or World()
         self.deaf_until_ms = 0.0
         self.is_agent_old = self.is_quiet = False
         self.before_write = self.before_poll = lambda: None
