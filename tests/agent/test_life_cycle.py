@@ -1,7 +1,8 @@
 """The life cycle of a lock in the agent, as one table.
 
 A row is a lock in one state. A ``fixed`` lock has ``renew=False``, and an ``expired`` one has expired on the agent's
-clock but not in its group. A column is an event in the process or the agent. A cell says what the group then does with the lock:
+clock but not in its group. A column is an event in the process or the agent.
+A cell says what the group then does with the lock:
 
 - ``kept``: a process may rely on it, so a release by another client waits for the end of the lease.
 - ``handed``: it is held, but a release by another client frees it at once.
