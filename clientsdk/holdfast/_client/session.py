@@ -64,8 +64,7 @@ class Session(LocalObject):
     def _start(self, transport: Transport, ttl_ms: int, metadata: bytes) -> None:
         self._transport = transport
         self._client = transport.client_ref()
-        self._id = transport.rng.randbytes(16)
-        self._core = SessionCore(transport.core, self, self._id, ttl_ms, metadata)
+        self._core = SessionCore(transport.core, self, transport.rng.randbytes(16), ttl_ms, metadata)
         self._lost: Signal[SessionLoss] = Signal()
         _sessions.add(self)
 
@@ -76,11 +75,11 @@ class Session(LocalObject):
         """Return the details for the ``repr``. The id is shortened, because it is meant to be hard to guess."""
         core = self._core
         state = "lost" if core.end_reason else "ended" if core.closed or core.core.closed else "open"
-        return f"{self._id.hex()[:8]}... ttl={core.ttl_ms / 1000:g} {state}"
+        return f"{core.id.hex()[:8]}... ttl={core.ttl_ms / 1000:g} {state}"
 
     @property
     def _has_leases(self) -> bool:
-        return not self._transport.core.closed and self._id in self._transport.core.sessions
+        return not self._transport.core.closed and self._core.id in self._transport.core.sessions
 
     def _follow_restart(self) -> None:
         """Become a new session if the test kit has restarted the client, unless this one still has locks."""
@@ -92,7 +91,8 @@ class Session(LocalObject):
     def id(self) -> str:
         """The id of the session. Any process of the tenant can pass it to :meth:`Client.end_session`."""
         self._follow_restart()
-        return self._id.hex()
+        self._core.is_id_exposed = True
+        return self._core.id.hex()
 
     @property
     def core(self) -> SessionCore:
@@ -262,7 +262,7 @@ def _after_fork() -> None:
     """Give each session that a forked child can still use an id of its own. Otherwise all children would share it."""
     for session in list(_sessions):
         if not session._transport.core.closed:
-            session._id = session._core.id = session._transport.rng.randbytes(len(session._id))
+            session._core.id = session._transport.rng.randbytes(len(session._core.id))
 
 
 after_fork_in_child(_after_fork)
