@@ -200,7 +200,7 @@ def test_expired_lock_is_handed_over_if_its_process_is_killed_before_it_notices(
 
 @pytest.mark.parametrize("calls_exec", [False, True])
 @pytest.mark.parametrize("after_ms", [0, 2 * TTL_MS])
-def test_expired_lock_is_handed_over_once_if_its_process_has_left_the_agent(program, calls_exec, after_ms):
+def test_expired_lock_is_handed_over_only_when_a_process_that_has_left_the_agent_exits(program, calls_exec, after_ms):
     hold, process = renewed(program), program.agent.processes["program"]
     program.pass_time(after_ms, is_stopped=True)
     settles = program.world.kinds().count(Kind.SETTLE)
@@ -210,8 +210,20 @@ def test_expired_lock_is_handed_over_once_if_its_process_has_left_the_agent(prog
         for outlet in list(process.outlets):
             process.disconnected(outlet)
     program.pass_time(2 * TTL_MS, is_stopped=True)
+    assert program.world.kinds().count(Kind.SETTLE) == settles
+    process.on_exit()
+    program.pass_time(TICK_MS, is_stopped=True)
     assert program.world.kinds().count(Kind.SETTLE) == settles + 1
     assert program.is_held(hold)
+    program.release_elsewhere(hold)
+    assert not program.is_held(hold)
+
+
+def test_expired_lock_of_an_sdk_that_sends_no_hand_over_is_handed_over_by_the_agent(program):
+    program.acquire("connect")
+    program.agent.processes["program"].hands_over_expired = False
+    hold = renewed(program)
+    program.pass_time(2 * TTL_MS, is_stopped=True)
     program.release_elsewhere(hold)
     assert not program.is_held(hold)
 

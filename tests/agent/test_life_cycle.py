@@ -26,10 +26,10 @@ from .program import TICK_MS, TTL_MS, Program
 TABLE = """
 lock      kind    state     exit     kill     exec     stop          reload         crash         replace
 own       renewed held      released released kept     kept/held     kept/held      kept/held     kept/held
-own       renewed expired   handed   handed   handed   handed/held   handed/expired handed/held   handed/held
+own       renewed expired   handed   handed   kept     kept/held     handed/expired kept/held     kept/held
 own       renewed releasing released released released released/done released/done  released/done released/done
 own       fixed   held      handed   kept     kept     kept/held     kept/held      kept/held     kept/held
-own       fixed   expired   handed   handed   handed   handed/held   handed/expired kept/held     handed/held
+own       fixed   expired   handed   handed   kept     kept/held     handed/expired kept/held     kept/held
 own       fixed   releasing released released released released/done released/done  released/done released/done
 delegated renewed held      released released kept     kept/held     kept/held      kept/held     kept/held
 delegated renewed expired   released released kept     kept/held     kept/expired   kept/held     kept/held
@@ -38,10 +38,10 @@ delegated fixed   held      handed   kept     kept     kept/held     kept/held  
 delegated fixed   expired   kept     released kept     kept/held     kept/expired   kept/held     kept/held
 delegated fixed   releasing released released released released/done released/done  released/done released/done
 adopted   renewed held      released released kept     kept/held     kept/held      kept/held     kept/held
-adopted   renewed expired   handed   handed   handed   handed/held   handed/expired handed/held   handed/held
+adopted   renewed expired   handed   handed   kept     kept/held     handed/expired kept/held     kept/held
 adopted   renewed releasing released released released released/done released/done  released/done released/done
 adopted   fixed   held      handed   kept     kept     kept/held     kept/held      kept/held     kept/held
-adopted   fixed   expired   handed   handed   handed   handed/held   handed/expired handed/held   handed/held
+adopted   fixed   expired   handed   handed   kept     kept/held     handed/expired kept/held     kept/held
 adopted   fixed   releasing released released released released/done released/done  released/done released/done
 idle      renewed held      handed   handed   handed   released/done handed/done    kept/done     handed/done
 idle      renewed expired   released released released released/done released/done  released/done released/done
@@ -178,3 +178,7 @@ def cells():
 @pytest.mark.parametrize(("origin", "kind", "state", "event", "expected"), cells())
 def test_event_leaves_lock_as_the_table_says(origin, kind, state, event, expected):
     assert outcome(origin, kind, state, event) == expected
+
+
+def test_process_never_relies_on_a_lock_that_another_client_can_free():
+    assert {cell for *_, cell in cells() if cell.endswith("/held")} == {"kept/held"}
