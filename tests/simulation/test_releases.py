@@ -45,7 +45,7 @@ def test_release_is_redelivered_while_the_old_agent_is_suspended() -> None:
     _check(step, "release redelivered beside a suspended agent")
 
 
-@pytest.mark.parametrize("variation", map(Reclaim, range(2 ** len(Reclaim))), ids=lambda each: each.name or "OWN")
+@pytest.mark.parametrize("variation", [*map(Reclaim, range(2 ** len(Reclaim)))], ids=lambda each: each.name or "OWN")
 def test_lock_that_expired_only_in_its_agent_has_one_holder_after_a_reclaim(variation: Reclaim) -> None:
     step = Step("overlook", f"{PREFIX}a", ttl=4.0, wait=1.0, hold=6.0, think=1.5, flag=True, number=variation)
     outage = Fault(2.5, "pause_all", seconds=5.0)
