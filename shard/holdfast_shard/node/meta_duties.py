@@ -69,6 +69,7 @@ class MetaDuties:
             tls=tls,
             members=members,
             on_input=engine.wake,
+            stamp=engine.current_stamp,
             on_leading=on_leading,
             on_link=controller.on_connected,
             now=now,

@@ -34,7 +34,7 @@ from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
 from ..raft import Replica as RaftReplica
 from .cluster.members import Members
 from .serving.requests import GroupRequest
-from .serving.service import GroupService, Replica
+from .serving.service import STAMP_LEAD_S_MAX, GroupService, Replica
 
 BATCH_DELAY_S = 0.005
 """The time for which reports and quota shares are collected, so that several fit in one log entry."""
@@ -98,11 +98,13 @@ class QuotaBalancer:
         on_leading: Callable[[], None],
         on_link: Callable[[int, Connection, Welcome], None],
         now: Callable[[], float],
+        stamp: Callable[[], int] = lambda: 0,
     ) -> None:
         """Create an inactive balancer.
 
         ``on_input`` is called after a request was queued on a local group service. ``on_leading`` is called when the
         balancer becomes active and needs usage reports. ``on_link`` receives each new connection to another node.
+        ``stamp`` returns the current timestamp, or 0 if no clock can be trusted.
         """
         self._formation = formation
         self._node = node
@@ -115,6 +117,9 @@ class QuotaBalancer:
         self._on_leading = on_leading
         self._on_link = on_link
         self._now = now
+        self._current_stamp = stamp
+        self._tenant_stamp = self._stamped_number = 0
+        """The timestamp at which new tenants start, and the newest tenant for which it was chosen."""
         self._is_leader = False
         self._applied_index = 0
         self._connections: dict[int, Connection] = {}
@@ -342,12 +347,26 @@ class QuotaBalancer:
         attempts.update((share.tenant, earlier[share.tenant]) for share in shares if share.tenant in earlier)
         due = [share for share in shares if _start_attempt(attempts, share.tenant, (share.version, leader), now)]
         if due:
+            self._choose_tenant_stamp(max(share.tenant for share in due))
             options = [
-                Options(quota_share=share, mode=ALLOWS_HANDOVERS if quota_shares.allows_handovers(share.tenant) else 0)
+                Options(
+                    quota_share=share,
+                    mode=ALLOWS_HANDOVERS if quota_shares.allows_handovers(share.tenant) else 0,
+                    limit=self._tenant_stamp,
+                )
                 for share in due
             ]
             self._send_to_leader(group, Kind.ALLOT, options)
         return len(shares)
+
+    def _choose_tenant_stamp(self, tenant: int) -> None:
+        """Give a new tenant a later timestamp than any group has, even within the second of the previous one.
+
+        The groups cannot choose it alone, because another tenant's lock of the same name may be in another group.
+        """
+        if tenant > self._stamped_number:
+            self._stamped_number, stamp = tenant, self._current_stamp()
+            self._tenant_stamp = min(max(stamp, self._tenant_stamp) + 1, stamp + STAMP_LEAD_S_MAX) if stamp else 0
 
     def _leads_here(self, group: int) -> bool:
         service = self._services.get(group)
