@@ -40,8 +40,9 @@ class WaitLimit:
     """The deadline that all steps of one acquire share."""
 
     def __init__(self, transport: StepTransport, wait_ms: int) -> None:
-        self._clock = transport.core.clock
-        self._until_ms = self._clock() + wait_ms if wait_ms < WAIT_MS_MAX else inf
+        self._core, self._clock = transport.core, transport.core.clock
+        self._step_started_ms = self._clock()
+        self._until_ms = self._step_started_ms + wait_ms if wait_ms < WAIT_MS_MAX else inf
         self.seconds = wait_ms / 1000 if wait_ms < WAIT_MS_MAX else None
         self.is_nonblocking = wait_ms == 0
 
@@ -53,6 +54,19 @@ class WaitLimit:
     def left_ms(self) -> int:
         """The time limit for the next request, in milliseconds."""
         return 0 if self.is_nonblocking else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
+
+    def exclude_throttling(self) -> None:
+        """Postpone the deadline by the duration of a step that has waited in no queue, if it was throttled."""
+        since_ms, self._step_started_ms = self._step_started_ms, self._clock()
+        channels = (channel for group in self._core.groups.values() for channel in (group.reads, group.writes))
+        if not self.is_nonblocking and any(channel.throttle_since(since_ms) for channel in channels):
+            self._until_ms += self._step_started_ms - since_ms
+
+    def follow(self, hold: Hold) -> None:
+        """Adopt the deadline of a hold that was given the rest of the wait, because throttling may have moved it."""
+        if hold.wait_ms:
+            self._step_started_ms = self._clock()
+            self._until_ms = self._step_started_ms + hold.wait_left_ms
 
 
 class Acquirer(Protocol):

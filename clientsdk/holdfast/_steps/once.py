@@ -45,6 +45,7 @@ class JobStart:
         # Read the mark first. A host whose clock is still in the last window must not keep the lock from a host that is
         # due.
         [(_, _, view)] = await request_each(acquirer.transport, Kind.GET, [acquirer.name], wait_ms=limit.left_ms)
+        limit.exclude_throttling()
         acquirer.transport.core.check_acquire(acquirer.name, acquirer.options)
         self._find_window(acquirer)
         for mark in msgspec.convert(view, LockView).marks:

@@ -404,3 +404,13 @@ def test_new_call_is_sent_long_before_a_long_retry_delay_ends(world: World, peer
     world.pass_time(THROTTLE_PAUSE_MS_MAX + 100)
     assert isinstance(refused.error, Throttled)
     assert held(peer.lock(B)).believed
+
+
+def test_session_acquire_that_is_throttled_until_its_deadline_raises_throttled(world: World, peer: Peer) -> None:
+    throttle(world, 4500, times=1)  # This delays the session's lease.
+    promise = peer.lock(A, wait_ms=1000, session=peer.session()).acquire()
+    world.settle()
+    world.pass_time(4000)
+    world.refuse = lambda group, kinds: Refusal(Code.THROTTLED, "", 300) if Kind.ACQUIRE in kinds else None
+    world.pass_time(2500)
+    assert isinstance(raised(promise), Throttled)

@@ -17,7 +17,7 @@ from holdfast_common.protocol.messages import Msg, refusal_of
 from .wire import Wire, in_use
 
 
-def throttle(wire: Wire, seconds: float, *, group: int = 0) -> None:
+def throttle(wire: Wire, seconds: float, *, group: int = 0, retry_after_ms: int = 0) -> None:
     """Reject all requests for the next ``seconds``, in one group or in all groups."""
     core, send = wire.link.core, wire.link.send
     until_ms = core.clock() + seconds * 1000
@@ -25,7 +25,7 @@ def throttle(wire: Wire, seconds: float, *, group: int = 0) -> None:
     def send_or_refuse(message: int, to: int, request: int, body: bytes) -> None:
         left_ms = int(until_ms - core.clock())
         if left_ms > 0 and message in (Msg.OPS, Msg.READ) and group in (0, to):
-            refusal = encode(refusal_of(Throttled("the rate is used up", left_ms, "rate", 100)))
+            refusal = encode(refusal_of(Throttled("the rate is used up", retry_after_ms or left_ms, "rate", 100)))
             core.after(0, lambda: core.message(Msg.REFUSED, to, request, refusal))
         else:
             send(message, to, request, body)
