@@ -30,3 +30,8 @@ def test_reason_of_a_steal_is_escaped_in_the_message_but_not_in_the_attribute(ho
 @pytest.mark.parametrize("error", [SessionLost(Reason.FORCED, (), RAW), Deadlock("a", (), RAW)])
 def test_text_of_other_errors_is_escaped(error):
     assert str(error).endswith(f": {ESCAPED}")
+
+
+def test_reason_of_a_steal_is_escaped_in_the_log(holdfast_sync_sim, caplog):
+    lose_to_steal()
+    assert caplog.messages == [f"lost lock 'a': STOLEN ({ESCAPED})"]
