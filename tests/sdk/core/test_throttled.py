@@ -8,9 +8,10 @@ import pytest
 
 from holdfast.core.base_channel import THROTTLE_JITTER, THROTTLE_PAUSE_MS_MAX
 from holdfast.core.call import Call
+from holdfast.core.delegated import DelegatedHold
 from holdfast.core.grant import State
 from holdfast.core.runtime import RETRIES_PER_S, RETRIES_PER_SEND, RETRIES_SAVED_MAX, RetryPace
-from holdfast.errors import HoldfastError, OutcomeUnknown, SessionLost, Throttled
+from holdfast.errors import HoldfastError, LockTimeout, OutcomeUnknown, SessionLost, Throttled
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, Options
 from holdfast_common.protocol.messages import Refusal
@@ -414,3 +415,19 @@ def test_session_acquire_that_is_throttled_until_its_deadline_raises_throttled(w
     world.refuse = lambda group, kinds: Refusal(Code.THROTTLED, "", 300) if Kind.ACQUIRE in kinds else None
     world.pass_time(2500)
     assert isinstance(raised(promise), Throttled)
+
+
+@pytest.mark.parametrize(("throttled_ms", "error"), [(3000, LockTimeout), (7000, Throttled)])
+def test_throttled_wait_of_an_agent_ends_before_its_process_gives_up(
+    world: World, peer: Peer, throttled_ms: int, error: type[HoldfastError]
+) -> None:
+    held(world.peer().register().lock(A))
+    throttle(world, 1000)
+    lock = peer.lock(A)
+    lock.hold = DelegatedHold(peer.core, A, 10_000, 10_000, None, True, 0)
+    promise = lock.acquire()
+    world.settle()
+    world.pass_time(throttled_ms - 500)
+    throttle(world, 0, times=0)
+    world.pass_time(10_000 + 5000 - throttled_ms + 400)
+    assert isinstance(raised(promise), error)
