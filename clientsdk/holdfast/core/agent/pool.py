@@ -161,6 +161,8 @@ class AgentPool:
         self._dialer = dialer
         self._clock = clock
         self._hello = hello
+        self.identify: Callable[[bytes], bytes] = lambda hello: hello
+        """Returns the HELLO for a new connection."""
         self.key_file: KeyFile | None = None
         self._on_lost = on_lost
         self._reclaim = reclaim
@@ -341,7 +343,8 @@ class AgentPool:
 
     async def _log_in(self, until_ms: float) -> Connection:
         """Open a connection with the first candidate API key that the agent accepts."""
-        *others, last = self.key_file.hellos(self._hello).items() if self.key_file else [("", self._hello)]
+        own = self.identify(self._hello)
+        *others, last = self.key_file.hellos(own).items() if self.key_file else [("", own)]
         for key, hello in others:
             with contextlib.suppress(Unauthenticated, Forbidden, Throttled):
                 return await self._open(key, hello, until_ms)
