@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from holdfast.errors import BadMessage, TooLarge
 from holdfast_common.protocol.agent import AgentMsg
 from holdfast_common.protocol.messages import Msg
-from holdfast_common.protocol.stream import Connection, Splitter
+from holdfast_common.protocol.stream import Connection, Splitter, pack
 
 from .callers import PeerCredentials
 from .core import Process
@@ -25,7 +25,12 @@ UNSENT_BYTES_MAX: Final = 4 << 20
 """The limit on unsent data for a process that is not reading. Above it, the connection is closed."""
 WRITE_LOOP_ITERATIONS: Final = 3
 """The number of event loop turns within which a transport writes its data, unless the socket is full."""
+DEFERRED_BYTES_MAX: Final = 64 << 10
+"""The size of the deferred requests above which the agent stops reading a connection until a reload is over."""
 _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
+_LEASE_QUERIES: Final = frozenset({int(AgentMsg.LOOK), int(AgentMsg.CLAIM)})
+"""The requests by which a process keeps its locks. They can be repeated, so a reload need not wait for them."""
+_SERVED_IN_PAUSE: Final = _LEASE_QUERIES | {int(AgentMsg.LISTEN), int(Msg.PING)}
 _LOSS_KINDS: Final = frozenset({int(AgentMsg.LOST), int(AgentMsg.CLAIMED), int(Msg.REFUSED)})
 """The messages that can report a loss."""
 
@@ -56,6 +61,10 @@ class ProcessConnection:
         self._server = server
         self._is_replaced = is_replaced
         self._buffered: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
+        self._deferred = b""
+        """The packed requests that wait for the end of a reload."""
+        self._open_queries: dict[int, tuple[int, bytes]] = {}
+        """The kind and the body of each lease query that has no response yet, by request number."""
         self.process = process
         self.key_transport = key_transport
         self.caller = caller
@@ -69,14 +78,17 @@ class ProcessConnection:
     def send(self, kind: int, group: int, request_id: int, body: bytes) -> None:
         if kind in _LOSS_KINDS and self._is_replaced():
             return  # The process may have reclaimed the lock from the other agent.
+        if self._open_queries:
+            self._open_queries.pop(request_id, None)
         self.key_transport.flush_delay.on_response(self)
         self.stream.send(kind, group, request_id, body)
 
     def update_flow_control(self) -> None:
-        """Stop reading while the process is not reading its responses or the agent is paused, and resume otherwise."""
+        """Stop reading while the process is not reading its responses, or has many deferred requests."""
         transport = self.stream.transport
         if transport is not None and not self.stream.closed:
-            (transport.pause_reading if self.stream.paused or self._server.is_paused else transport.resume_reading)()
+            is_full = self.stream.paused or len(self._deferred) > DEFERRED_BYTES_MAX
+            (transport.pause_reading if is_full else transport.resume_reading)()
 
     def _on_message(self, stream: Connection, kind: int, group: int, request_id: int, body: bytes | None) -> None:
         if self._buffered is not None:
@@ -84,8 +96,13 @@ class ProcessConnection:
         elif kind == _QUIET_RELEASE:  # The process's next request is still to come, so batches keep waiting for it.
             assert self.process is not None
             self.process.message(self, kind, request_id, body)
+        elif self._server.is_paused and kind not in _SERVED_IN_PAUSE and body is not None:
+            self._deferred += pack(kind, group, request_id, body)
+            self.update_flow_control()
         elif not self._server.is_closing:
             assert self.process is not None
+            if kind in _LEASE_QUERIES and body is not None:
+                self._open_queries[request_id] = kind, body
             self.key_transport.flush_delay.on_request(self)
             self.process.message(self, kind, request_id, body)
 
@@ -117,8 +134,11 @@ class ProcessConnection:
             self._is_reset |= isinstance(error, ConnectionError)
             return b""
 
-    def _read_quiet_releases(self, process: Process) -> None:
-        """Handle the quiet releases that a closed connection still holds, for example after a failed write."""
+    def _read_last_releases(self, process: Process) -> None:
+        """Handle the releases that a closed connection still holds, after a failed write or during a reload."""
+        for kind, _, request_id, body in Splitter(REQUEST_BYTES_MAX).feed(self._deferred):
+            if kind in (AgentMsg.RELEASE, AgentMsg.CANCEL, AgentMsg.HAND_OVER):
+                process.message(self, kind, request_id, body)
         unfinished = self.stream.partial_message
         if unfinished is not None:
             with contextlib.suppress(BadMessage, TooLarge):
@@ -133,14 +153,22 @@ class ProcessConnection:
         for kind, request_id, body in buffered:
             self._on_message(self.stream, kind, 0, request_id, body)
 
+    def replay_deferred(self) -> None:
+        """Handle the requests that have waited for a reload which did not happen."""
+        deferred, self._deferred = self._deferred, b""
+        self.update_flow_control()
+        for kind, group, request_id, body in Splitter(REQUEST_BYTES_MAX).feed(deferred):
+            self._on_message(self.stream, kind, group, request_id, body)
+
     def save(self) -> SavedConnection:
         assert self.stream.transport is not None
         descriptor = self.stream.transport.get_extra_info("socket").fileno()
-        return SavedConnection(descriptor, self.stream.partial_message or b"")
+        queries = b"".join(pack(kind, 0, request_id, body) for request_id, (kind, body) in self._open_queries.items())
+        return SavedConnection(descriptor, queries + self._deferred + (self.stream.partial_message or b""))
 
     def _on_closed(self, stream: Connection, error: Exception | None) -> None:
         if self.process is not None:
-            self._read_quiet_releases(self.process)
+            self._read_last_releases(self.process)
             self.key_transport.flush_delay.on_request(self)
             # Linux reports a ConnectionError if the peer closed its socket with data unread.
             self.process.disconnected(self, unread=self._is_reset or isinstance(error, ConnectionError))

@@ -63,6 +63,8 @@ class Upstream:
         self.reads_by_group = PendingByGroup()
         self.adopted_grants: set[tuple[str, int]] = set()
         """The name and token of each lock that a process has reclaimed from a previous agent."""
+        self.unsent_releases: set[tuple[str, int]] = set()
+        """The name and token of each reclaimed lock whose release still waits for its CHECK."""
         self._releases: dict[SavedRelease, None] = {}
         self.grant_count = 0
         self.local_grant_count = 0

@@ -29,7 +29,7 @@ STATE_FD_VARIABLE: Final = "HOLDFAST_AGENT_PASSED"
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The signals that the agent handles."""
 SETTLE_S: Final = 5.0
-"""The longest time that a reload waits for pending responses from the service."""
+"""The longest time that a reload waits for the service to respond to the requests of processes."""
 IMPORT_S: Final = 60.0
 """The longest time that a reload waits for the trial import. The agent keeps serving meanwhile."""
 _IMPORTS: Final = "import holdfast.cli.agent, holdfast.agent.reload"

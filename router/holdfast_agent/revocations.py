@@ -1,8 +1,10 @@
 """Decides which processes keep their locks when an API key is revoked or expires.
 
-A lock cannot leave the transport that acquired it. That transport therefore reconnects with the key to which one of
-its processes has changed. Its other processes have shown no valid key, so the agent stops serving them, as a
-router would.
+A lock stays with the transport that acquired it. That transport therefore reconnects with a key to which one of its
+processes has changed. Its other processes have shown no valid key, so the agent stops serving them, as a router would.
+
+If no such key may use all the names, as when a shared key is split by prefixes, each lock moves to its process's key
+instead. That is done before the revocation if possible, while the old transport can still leave the lock in good order.
 """
 
 from __future__ import annotations
@@ -18,20 +20,31 @@ from .upstream import KeyTransport
 def apply_revocations(
     transports: Collection[KeyTransport], processes: Iterable[Process], has_key_file: Callable[[Process], bool]
 ) -> None:
-    """Choose a replacement for each revoked API key, and stop serving the processes that have only revoked keys."""
-    keys = {transport.upstream: transport.keys for transport in transports}
-    is_any_revoked = any(each.revocation_error is not None for each in keys.values())
-    for process in processes:
-        if not is_any_revoked:
+    """Move the locks that their transport cannot keep, and stop serving the processes that have only revoked keys."""
+    by_upstream = {transport.upstream: transport for transport in transports}
+    revoked = {transport for transport in transports if transport.keys.revocation_error is not None}
+    if not revoked and all(len(transport.successors) < 2 for transport in transports):
+        for process in processes:
             process.set_revocation(None)
-            continue
-        current_keys = keys[process.upstream]
-        lock_keys = {keys[lock.upstream] for lock in (*process.held.values(), *process.acquiring.values())}
-        if current_keys.revocation_error is None:
-            for old_keys in lock_keys - {current_keys}:
-                old_keys.replacement_key = current_keys.key
-        revocation = None if any(each.revocation_error is None for each in lock_keys) else current_keys.revocation_error
+        return
+    locks = {process: [*process.held.values(), *process.acquiring.values()] for process in processes}
+    for process, own in locks.items():  # A reload does not save the successors.
+        for upstream in {lock.upstream for lock in own} - {process.upstream}:
+            by_upstream[upstream].successors.setdefault(by_upstream[process.upstream])
+    split = {
+        each.upstream
+        for each in transports
+        if (each in revoked or len(each.successors) > 1) and not each.replacement_key()
+    }
+    for process, own in locks.items():
+        current = by_upstream[process.upstream]
+        if current not in revoked:
+            for lock in own:
+                if lock.upstream in split and lock.upstream is not process.upstream and current.may_acquire(lock.name):
+                    lock.move_to_current_key()
+        is_served = any(by_upstream[lock.upstream] not in revoked for lock in own)
+        revocation = None if is_served else current.keys.revocation_error
         process.set_revocation(revocation)
         grace_ms = WAIT_GRACE_S * 1000 if has_key_file(process) else 0.0
-        if revocation is not None and process.upstream.core.clock() >= current_keys.revoked_ms + grace_ms:
+        if revocation is not None and process.upstream.core.clock() >= current.keys.revoked_ms + grace_ms:
             process.fail_waits(revocation)

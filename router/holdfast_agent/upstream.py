@@ -13,6 +13,7 @@ from holdfast.core.key_source import KeySource
 from holdfast.errors import HoldfastError, Throttled, Unauthenticated
 from holdfast_common.protocol.messages import Welcome
 from holdfast_common.protocol.security.tls import ClientTls
+from holdfast_common.protocol.tenants import KeyRole
 from holdfast_common.protocol.version import AGENT, join_software
 
 from .flush_delay import FlushDelay
@@ -25,15 +26,14 @@ TIMEOUT_S: Final = 5.0
 class TransportKeys(KeySource):
     """The key of a transport, and the key with which the transport keeps its locks after a revocation."""
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, key: str, replacement_key: Callable[[], str]) -> None:
         super().__init__(key)
-        self.replacement_key = ""
-        """A key of the same tenant to which a process of the transport has changed."""
+        self._replacement_key = replacement_key
         self.revocation_error: HoldfastError | None = None
         self.revoked_ms = inf
 
     def candidates(self) -> list[str]:
-        return [self.replacement_key if self.revocation_error is not None and self.replacement_key else self.key]
+        return [(self.revocation_error is not None and self._replacement_key()) or self.key]
 
     def accept(self, key: str, tenant: int) -> None:
         if key == self.key:
@@ -60,7 +60,10 @@ class KeyTransport(AsyncTransport):
         self.welcome: Welcome | None = None
         """The router's latest WELCOME, or None before the first connection."""
         self.flush_delay: FlushDelay
-        self.keys = self._logins.keys = TransportKeys(api_key)
+        self.core.actor = "the agent"
+        self.keys = self._logins.keys = TransportKeys(api_key, self.replacement_key)
+        self.successors: dict[KeyTransport, None] = {}
+        """The transports of the keys to which processes have changed from this one, oldest first."""
         self.on_revoked: Callable[[], None] = lambda: None
         """A callback for the revocation of the key. It runs again before each connection with the successor is used."""
         self.is_replaced: Callable[[], bool] = lambda: False
@@ -81,6 +84,22 @@ class KeyTransport(AsyncTransport):
     def refusal(self) -> HoldfastError | None:
         """The error with which the service rejects the API key, if it does."""
         return self.upstream.refusal
+
+    def replacement_key(self) -> str:
+        """Return the newest key of a successor that may use all of this transport's lock names, or an empty string.
+
+        A router rejects a whole batch for one forbidden name, so a key for only some of them could keep no lock.
+        """
+        names = self.core.names_in_use() | {name for name, _ in self.upstream.adopted_grants}
+        for each in reversed(self.successors):
+            is_valid = each.keys.revocation_error is None and not each.core.closed
+            if is_valid and all(map(each.may_acquire, names)):
+                return each.keys.key
+        return ""
+
+    def may_acquire(self, name: str) -> bool:
+        welcome = self.welcome
+        return welcome is not None and welcome.role != KeyRole.READ and name.startswith(welcome.prefix)
 
     def _on_connected(self, welcome: Welcome, peer: str) -> None:
         self.send = partial(self._send_unless_replaced, self.send)

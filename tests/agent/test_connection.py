@@ -11,10 +11,10 @@ import uvloop
 
 from holdfast._transport.agent.blocking import AgentConnection
 from holdfast_agent.callers import PeerCredentials
-from holdfast_agent.connection import ProcessConnection
+from holdfast_agent.connection import DEFERRED_BYTES_MAX, ProcessConnection
 from holdfast_common.protocol.agent import AgentMsg, Lost
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.stream import pack
+from holdfast_common.protocol.stream import HEADER_BYTES, pack
 
 QUIET_RELEASE = pack(AgentMsg.QUIET_RELEASE, 0, 0, b"body")
 ATTEND = pack(AgentMsg.ATTEND, 0, 0, b"")
@@ -26,7 +26,7 @@ async def unread_connection():
     ours, theirs = socket.socketpair()
     connection = ProcessConnection(Mock(is_paused=True, is_closing=False), PeerCredentials(1, 1), Mock(), Mock())
     await asyncio.get_running_loop().connect_accepted_socket(lambda: connection.stream, ours)
-    connection.update_flow_control()
+    connection.stream.transport.pause_reading()
     return connection, theirs
 
 
@@ -84,6 +84,40 @@ def test_aborted_connection_is_read_to_its_end_and_accepts_no_more(run):
         assert handled(connection) == [AgentMsg.QUIET_RELEASE] * 2
 
     run(main())
+
+
+@both_loops
+@pytest.mark.parametrize("end", ["reload", "refusal", "close"])
+def test_reload_defers_all_requests_but_lease_queries(run, end):
+    acquire, look, release = (pack(kind, 0, kind, b"x") for kind in (AgentMsg.ACQUIRE, AgentMsg.LOOK, AgentMsg.RELEASE))
+
+    async def main():
+        connection, theirs = await unread_connection()
+        with theirs:
+            connection.stream.data_received(acquire + look + release + acquire[:3])
+            assert handled(connection) == [AgentMsg.LOOK]
+            if end == "reload":
+                assert connection.save().unfinished == look + acquire + release + acquire[:3]
+                connection.send(AgentMsg.HELD, 0, AgentMsg.LOOK, b"")
+                assert connection.save().unfinished == acquire + release + acquire[:3]
+            elif end == "refusal":
+                connection._server.is_paused = False
+                connection.replay_deferred()
+            connection.stream.abort()
+            await asyncio.sleep(0)
+        return handled(connection)[1:]
+
+    assert run(main()) == ([AgentMsg.ACQUIRE, AgentMsg.RELEASE] if end == "refusal" else [AgentMsg.RELEASE])
+
+
+@pytest.mark.parametrize(("extra", "is_reading"), [(0, True), (1, False)])
+async def test_agent_stops_reading_above_the_limit_on_deferred_requests(extra, is_reading):
+    connection, theirs = await unread_connection()
+    with theirs:
+        connection.stream.data_received(pack(AgentMsg.ACQUIRE, 0, 1, bytes(DEFERRED_BYTES_MAX - HEADER_BYTES + extra)))
+        assert connection.stream.transport.is_reading() is is_reading
+        connection.stream.abort()
+        await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("message", [ATTEND, ATTEND[:4], pack(AgentMsg.LOST, 0, 1, encode(Lost("a", 1, 1, "")))])

@@ -14,7 +14,7 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast.errors import Forbidden, Unauthenticated
-from tests.support.polling import until
+from tests.support.polling import until, wait_until
 from tests.system.integration.running import HOLDFAST
 
 from .conftest import RunningAgent
@@ -226,3 +226,48 @@ async def test_process_with_only_the_revoked_key_gains_nothing_from_its_neighbou
     await follower(kept.renew)
     with pytest.raises(Unauthenticated):
         await stranger(long.renew)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", ["keys first", "revocation first", "restart first", "reload between"])
+async def test_programs_keep_their_locks_and_waits_when_their_shared_key_is_split(scene, order):
+    programs = []
+    for prefix in ("billing/", "mail/"):
+        file = scene.folder / prefix[:-1]
+        file.write_text(scene.key)
+        scene.monkeypatch.setenv("HOLDFAST_API_KEY_FILE", str(file))
+        caller = Caller(scene.stack.enter_context(holdfast.sync.connect(scene.agent.url, timeout=60)), prefix[:-1])
+        key = (await scene.operator.create_key(scene.tenant, prefix=prefix)).api_key
+        programs.append((caller, file, key, await caller.acquire("leader", ttl=6)))
+    if order == "restart first":
+        await asyncio.to_thread(scene.agent.stop)
+        await asyncio.to_thread(scene.agent.start)
+    waits = []
+    for caller, *_ in programs:
+        for _ in range(3):  # The agent keeps this lock idle.
+            await caller((await caller.acquire("reused")).release)
+        waits.append(await scene.queue(caller, ttl=3, wait=PATIENCE_S))
+    if order == "revocation first":
+        await scene.operator.revoke_key(scene.key)
+    for _, file, key, _ in programs:
+        file.write_text(key)
+    if order != "revocation first":
+        for caller, *_ in programs:
+            await asyncio.to_thread(wait_until, lambda caller=caller: is_forbidden(caller), "the new key", PATIENCE_S)
+        if order == "reload between":
+            await asyncio.to_thread(scene.agent.reload)
+        await scene.operator.revoke_key(scene.key)
+    await asyncio.sleep(7)
+    for (caller, _, _, lock), (blocker, waiting) in zip(programs, waits, strict=True):
+        await caller(lock.renew)
+        await caller(lock.release)
+        await blocker.release()
+        assert (await waiting).held
+
+
+def is_forbidden(caller):
+    try:
+        caller.client.lock(f"outside/{secrets.token_hex(4)}").acquire().release()
+    except Forbidden:
+        return True
+    return False

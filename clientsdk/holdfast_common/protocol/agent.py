@@ -192,6 +192,13 @@ class Claim(Struct, array_like=True, gc=False):
     """Whether the agent may respond before the service has confirmed every hold."""
 
 
+class Reclaim(Claim, array_like=True, gc=False):
+    """The :class:`Claim` that a process sends to a restarted agent. The agent decodes every CLAIM as this."""
+
+    silent_ms: tuple[int, ...] = ()
+    """For each hold, the time since its last sign of life, so that a restart does not begin ``max_hold_ms`` anew."""
+
+
 class Claimed(Struct, array_like=True, gc=False):
     remaining_ms: int
     """The remaining lease time, as in :class:`Held`.
@@ -221,7 +228,7 @@ decode_lease_query = decoder(TracedLeaseQuery)
 decode_hand_over = decoder(list[Release])
 decode_listen = decoder(Listen)
 decode_lost = decoder(Lost)
-decode_claim = decoder(Claim)
+decode_claim = decoder(Reclaim)
 decode_claimed = decoder(list[Claimed])
 decode_get = decoder(str)
 decode_key = decoder(str)

@@ -21,6 +21,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast.core.agent.hold import REFRESH_AFTER_FRACTION, AgentHold
 from holdfast.core.agent.pool import Connection, Step
 from holdfast.core.client import LOOK_MS
+from holdfast.core.expiry import expiry_text
 from holdfast.core.grant import HELD, Listener
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.runtime import BUCKET_MS, Waiter, complete, fail
@@ -66,7 +67,7 @@ class TaskHold(AgentHold):
         fail(self._acquire_waiter, error)
 
     def set_deadline(self, sent_ms: float, remaining_ms: float) -> None:
-        self._last_heartbeat_ms = sent_ms
+        self.last_heartbeat_ms = sent_ms
         super().set_deadline(sent_ms, remaining_ms)
         if self.refresh_due_ms != inf:
             # Ask as soon as the agent's renewal is due, and then at each step until the renewal has arrived.
@@ -89,6 +90,13 @@ class TaskHold(AgentHold):
         if self.state is not HELD or self.core.closed:
             return 0.0
         return self.deadline_ms if self.duration_limit is None else self._limited_deadline_ms
+
+    @property
+    def _expiry_text(self) -> str:
+        # Only a late timer shows a cause. If the service does not answer, the agent reports that.
+        stall = (self.refresh_due_ms, min(self.refresh_started_ms, self.core.clock()))
+        due_ms = self.deadline_ms - self.ttl_ms * TTL_LEFT_AT_RENEWAL
+        return expiry_text("this process", due_ms, self.deadline_ms, stall, inf)
 
     def check_expiry(self) -> None:
         if self.duration_limit is not None:
