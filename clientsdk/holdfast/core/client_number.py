@@ -7,7 +7,6 @@ cannot detect its restore, so every client drops a number that it has not used f
 
 from __future__ import annotations
 
-from math import inf
 from typing import Final
 
 from holdfast_common.protocol.frames import Kind
@@ -18,6 +17,7 @@ from .runtime import Runtime
 UNUSED_MS: Final = 30_000.0
 """The time after which an unused client number or session id is replaced. A restored copy's lease clock may not have
 advanced, so this is measured by the wall clock."""
+RENEWED_GRANTS_MAX: Final = 16
 _OPENING_KINDS: Final = bytes((Kind.ACQUIRE, Kind.CLAIM, Kind.OPEN))
 
 
@@ -32,28 +32,24 @@ def starts_work(kind: int, caller: OperationCaller) -> bool:
     return kind in _OPENING_KINDS or isinstance(caller, StandaloneCaller)
 
 
-class UntrackedGrants:
-    """The grants that have no lease in this client, but whose release the group recognizes by the client number.
-
-    These are lost locks, and locks that the client has renewed by LockID. A release under another number would not
-    free them until their deadline.
-    """
+class RenewedGrants:
+    """The locks that the client has renewed by LockID. A release under another number would not free them at once."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._until_wall_ms = -inf
-        self._token = 0
-        """The token of the only such grant, or 0 if there may be several."""
+        self._until_wall_ms: dict[int, float] = {}
+        """The end of each lease, by token. Token 0 stands for all locks beyond ``RENEWED_GRANTS_MAX``."""
 
-    @property
-    def may_exist(self) -> bool:
-        return self._runtime.wall() < self._until_wall_ms
+    def count(self) -> int:
+        """Forget the locks that have expired, and return the number of the others."""
+        wall_ms = self._runtime.wall()
+        self._until_wall_ms = {token: until for token, until in self._until_wall_ms.items() if wall_ms < until}
+        return len(self._until_wall_ms)
 
     def add(self, token: int, left_ms: float) -> None:
-        if left_ms > 0:
-            self._token = 0 if self.may_exist and token != self._token else token
-            self._until_wall_ms = max(self._until_wall_ms, self._runtime.wall() + left_ms)
+        if token not in self._until_wall_ms and self.count() >= RENEWED_GRANTS_MAX:
+            token = 0
+        self._until_wall_ms[token] = max(self._until_wall_ms.get(token, 0.0), self._runtime.wall() + left_ms)
 
     def discard(self, token: int) -> None:
-        if token == self._token:
-            self._until_wall_ms = -inf
+        self._until_wall_ms.pop(token, None)
