@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.client import ClientCore
-from holdfast.core.client_number import UNUSED_MS
+from holdfast.core.client_number import RENEWED_GRANTS_MAX, UNUSED_MS
 from holdfast.core.grant import State
 from holdfast_common.protocol.frames import Kind, MarkKind, Reason, Status
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
@@ -114,7 +114,7 @@ def test_unused_session_changes_its_id_unless_the_program_has_read_it(is_exposed
 
 
 @pytest.mark.parametrize("state", ["held", "releasing", "broken"])
-def test_number_stays_until_a_long_lock_is_released(state: str) -> None:
+def test_long_lock_is_free_after_its_release(state: str) -> None:
     world = World()
     peer, other = world.peer(), world.peer()
     lock = held(peer.lock(NAME, ttl_ms=300_000, renew=False))
@@ -129,7 +129,7 @@ def test_number_stays_until_a_long_lock_is_released(state: str) -> None:
     if state != "releasing":
         lock.release()
     world.settle()
-    assert number_of(peer) == before
+    assert (number_of(peer) == before) == (state != "broken")
     held(other.lock(NAME))
     world.step(UNUSED_MS)
     cycle(peer)
@@ -145,6 +145,33 @@ def test_number_stays_between_a_renewal_and_a_release_by_lock_id() -> None:
     world.step(UNUSED_MS)
     assert call(peer, Kind.RELEASE, NAME, token) == Status.OK
     held(world.peer().lock(NAME))
+
+
+@pytest.mark.parametrize("count", [RENEWED_GRANTS_MAX, RENEWED_GRANTS_MAX + 1])
+def test_number_changes_after_the_locks_that_were_renewed_by_lock_id_are_released(count: int) -> None:
+    world = World()
+    owner, peer = world.peer(), world.peer()
+    holds = [held(owner.lock(name_in(1, f"n{index}"), renew=False)).hold for index in range(count)]
+    for kind, more in ((Kind.RENEW, {"ttl_ms": 300_000}), (Kind.RELEASE, {})):
+        for hold in holds:
+            call(peer, kind, hold.name, hold.token, **more)
+    before = number_of(peer)
+    world.step(UNUSED_MS)
+    cycle(peer)
+    assert (number_of(peer) != before) == (count <= RENEWED_GRANTS_MAX)
+
+
+@pytest.mark.parametrize("acquires_first", [False, True])
+def test_lock_that_expired_in_a_long_outage_is_free_after_its_release(acquires_first: bool) -> None:
+    world = World()
+    peer = world.peer()
+    lock = held(peer.lock(NAME, ttl_ms=30_000, renew=False))
+    world.drift = world.now_ms / (world.now_ms + 45_000) - 1  # The group's clock stands still.
+    world.step(45_000)
+    if acquires_first:
+        cycle(peer)
+    lock.release()
+    held(peer.lock(NAME))
 
 
 def test_number_stays_while_a_write_has_no_response() -> None:
