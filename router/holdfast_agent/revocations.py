@@ -27,17 +27,13 @@ def apply_revocations(
         for process in processes:
             process.set_revocation(None)
         return
-    locks = {process: [*process.held.values(), *process.acquiring.values()] for process in processes}
-    for process, own in locks.items():  # A reload does not save the successors.
-        for upstream in {lock.upstream for lock in own} - {process.upstream}:
-            by_upstream[upstream].successors.setdefault(by_upstream[process.upstream])
     split = {
         each.upstream
         for each in transports
         if (each in revoked or len(each.successors) > 1) and not each.replacement_key()
     }
-    for process, own in locks.items():
-        current = by_upstream[process.upstream]
+    for process in processes:
+        current, own = by_upstream[process.upstream], [*process.held.values(), *process.acquiring.values()]
         if current not in revoked:
             for lock in own:
                 if lock.upstream in split and lock.upstream is not process.upstream and current.may_acquire(lock.name):
