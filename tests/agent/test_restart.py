@@ -17,7 +17,7 @@ from holdfast_common.protocol.agent import (
     Release,
 )
 from holdfast_common.protocol.errors import Code
-from holdfast_common.protocol.frames import Kind, Options, Reason, Status, encode
+from holdfast_common.protocol.frames import Kind, Options, Reason, Status, decode_batch, encode
 from holdfast_common.protocol.limits import SETTLE_MS_MAX
 from tests.sdk.world import Promise
 
@@ -55,6 +55,18 @@ def test_reclaimed_lock_is_released_when_process_exits(machine: Machine) -> None
     second.pass_time(11_000)
     assert second.world.counts()["held"] == 0
     assert not second.upstream.adopted_grants
+
+
+def test_hand_over_of_an_unconfirmed_lock_shares_a_batch_with_its_adoption(machine: Machine) -> None:
+    """An agent that stopped between them would leave the lock to nobody, and the next one could not hand it over."""
+    lock = held(machine.process(), renews=False)
+    second = after_a_crash(machine)
+    wire = second.process()
+    claim(wire, ClaimedHold(A, lock.token, 10_000, renews=False))
+    second.world.flush()
+    wire.ask(AgentMsg.HAND_OVER, [Release(A, lock.token)])
+    second.settle()
+    assert list(decode_batch(second.world.copies[-1][1]).kinds) == [Kind.SETTLE, Kind.SETTLE]
 
 
 def test_only_one_process_can_reclaim_lock(machine: Machine) -> None:
