@@ -156,8 +156,8 @@ class WorstMoments:
         return moment
 
 
-async def use(cluster: LocalCluster) -> WorstMoments:
-    """Make a new cluster hold ``HELD`` locks, and bring it to its worst moment."""
-    await hold_locks(cluster, HELD)
+async def use(cluster: LocalCluster, held: int = HELD) -> WorstMoments:
+    """Make a new cluster hold ``held`` locks, and bring it to its worst moment."""
+    await hold_locks(cluster, held)
     await (worst := WorstMoments()).reach(cluster)
     return worst

@@ -135,7 +135,7 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     clients.mkdir(parents=True)
     with cluster, ExitStack() as running:
         if plan.is_used:
-            asyncio.run(use(cluster))
+            asyncio.run(use(cluster, held=0))  # Permanent locks would pin their slots, so no group could be removed.
         if isinstance(cluster.links, Relays):
             _shape(cluster.links, plan)
         steady_key = _place_tenants(cluster, plan.in_pool)
