@@ -119,20 +119,30 @@ def _beliefs(calls: list[Call], history: History) -> list[Belief]:
             last = max((until for _, until in call.looks), default=call.ended)
             taken = any(taker is not call and taker.began <= last and taker.ended >= call.began for taker in takers)
             until_s = believed_until(call, release, taken=taken, killed=history.killed.get(call.process, inf))
-            found.append(Belief(call, until_s, release, _closed_until(call, release, history.absences)))
+            found.append(Belief(call, until_s, release, _closed_until(call, release, takers, history.absences)))
     return sorted(found, key=lambda belief: belief.acquire.token)
 
 
-def _closed_until(acquire: Call, release: Call | None, absences: list[Absent]) -> float:
-    """Return how long a lock that was reclaimed after an agent's kill may stay unavailable: until the old lease
-    expires."""
+def _closed_until(acquire: Call, release: Call | None, takers: list[Call], absences: list[Absent]) -> float:
+    """Return how long a reclaimed lock may stay unavailable after its release: until the old lease expires.
+
+    That applies if its agent was killed, or if the lock was stolen or broken while the agent restarted.
+    """
     if acquire.way in (LONG, LENT):
         return inf  # The ninth rule decides.
     if not acquire.agent or release is None:
         return -inf
-    kills = [absent for absent in absences if absent.killed and absent.agent == acquire.agent]
-    met = [kill.ended for kill in kills if acquire.ended <= kill.ended and kill.began <= release.ended]
+    met = [
+        absent.ended
+        for absent in absences
+        if absent.agent == acquire.agent and acquire.ended <= absent.ended and absent.began <= release.ended
+        if absent.killed or (absent.exited_at and _is_taken(takers, max(acquire.began, absent.began), release.ended))
+    ]
     return max(met, default=-inf) + CLOSED_S
+
+
+def _is_taken(takers: list[Call], began: float, ended: float) -> bool:
+    return any(taker.began <= ended and began <= taker.ended for taker in takers)
 
 
 def _closed_by_agents(

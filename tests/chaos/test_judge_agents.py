@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from .events import LENT, LONG, Absent, Mode, Outcome, Shown
+from .events import LENT, LONG, Absent, Mode, Op, Outcome, Shown
 from .history import Call, History
 from .judge import violations
 from .sample_calls import asked, get, grant, release
@@ -56,6 +56,18 @@ def test_delegated_token_range_must_include_token_in_use(token: int, good: bool)
 def test_released_lock_may_stay_held_only_after_agent_is_killed(killed: bool, at: float, good: bool) -> None:
     held = replace(grant("1-1", 1, 0.0, 1.0), agent=1)
     assert accepted([held, release(held, 3.0, 3.1), get(at, at + 0.1, held)], Absent(1, 2.0, 2.5, killed)) == good
+
+
+@pytest.mark.parametrize(
+    ("broken_at", "exited_at", "good"), [(2.3, 2.2, True), (2.3, 0.0, False), (1.5, 2.2, False), (3.5, 2.2, False)]
+)
+def test_released_lock_may_stay_held_if_it_was_broken_during_a_restart(
+    broken_at: float, exited_at: float, good: bool
+) -> None:
+    held = replace(grant("1-1", 1, 0.0, 1.0), agent=1)
+    force = replace(asked("2-1", broken_at, broken_at + 0.1, Outcome.OK), op=Op.FORCE, takes=True)
+    calls = [held, force, release(held, 3.0, 3.1), get(4.0, 4.1, held)]
+    assert accepted(calls, Absent(1, 2.0, 2.5, exited_at=exited_at)) == good
 
 
 @pytest.mark.parametrize(
