@@ -112,6 +112,10 @@ class Program:
         except queue.Empty:
             raise AssertionError(f"nothing was said for {timeout_s} s") from None
 
+    def has_said_more(self) -> bool:
+        """Return whether a line, or the end of the output, is waiting to be read."""
+        return not self._lines.empty()
+
     def token(self) -> int:
         """Read the program's ``held TOKEN`` line and return the token."""
         word, token = self.said().split()

@@ -1,0 +1,162 @@
+"""With a list of routers, a client needs no balancer."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+
+import pytest
+
+from holdfast.cluster.server_process import ServerProcess
+from tests.support.polling import wait_until
+
+from .proxy import HoldProxy
+from .scenario import PATIENCE_S
+from .workers import LEASE_S_MAX, NEEDS_ALL_LANGUAGES, TTL_S, Worker, for_each
+
+pytestmark = [pytest.mark.long, NEEDS_ALL_LANGUAGES]
+killed_or_frozen = pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+
+
+@contextlib.contextmanager
+def another_router(cluster):
+    """Run a router, and yield its process and its URL."""
+    arguments = ["holdfast_router", "--formation", str(cluster.formation)]
+    arguments += ["--http", "127.0.0.1:0", "--listen", "127.0.0.1:0"]
+    router = ServerProcess("another router", arguments, cluster.directory / "other-routers.log", cluster.guardian)
+    router.start()
+    try:
+        yield router, f"http://{router.await_listening(time.monotonic() + PATIENCE_S)['http']}"
+    finally:
+        router.kill()
+
+
+@pytest.fixture(scope="module")
+def other_urls(cluster):
+    with another_router(cluster) as (_, url):
+        yield f"{url},{cluster.http_url}"
+
+
+@pytest.fixture
+def routers(cluster, other_urls):
+    """The process of the first of three routers, and the list of their URLs."""
+    with another_router(cluster) as (first, url):
+        yield first, f"{url},{other_urls}"
+
+
+@contextlib.contextmanager
+def holding(clients, cluster, urls):
+    """Yield a worker for each client's name, once all of them hold their locks through streams."""
+    with contextlib.ExitStack() as stack:
+        workers = {client.name: stack.enter_context(Worker(client, cluster, urls)) for client in clients}
+        for_each(clients, lambda client: workers[client.name].await_grant())
+        for_each(clients, lambda client: workers[client.name].keeps_lock(1))
+        yield workers
+
+
+@killed_or_frozen
+def test_holder_keeps_and_releases_its_lock_after_its_router_has_failed(clients, cluster, routers, fault):
+    def scenario(client):
+        workers[client.name].keeps_lock(LEASE_S_MAX)
+        workers[client.name].releases()
+
+    first, urls = routers
+    with holding(clients, cluster, urls) as workers:
+        first.signal(fault)
+        for_each(clients, scenario)
+
+
+@killed_or_frozen
+def test_release_that_meets_the_failed_router_frees_the_lock_through_another(clients, cluster, routers, fault):
+    def scenario(client):
+        workers[client.name].releases()
+        assert time.monotonic() - failed_at < 2 * TTL_S / 3, "the lock may have expired instead"
+
+    first, urls = routers
+    with holding(clients, cluster, urls) as workers:
+        first.signal(fault)
+        failed_at = time.monotonic()
+        for_each(clients, scenario)
+
+
+@killed_or_frozen
+def test_new_client_gets_a_lock_although_the_first_router_has_failed(clients, cluster, routers, fault):
+    def scenario(client):
+        with Worker(client, cluster, urls) as worker:
+            worker.await_grant()
+            worker.keeps_lock(1)
+            worker.releases()
+
+    first, urls = routers
+    first.signal(fault)
+    for_each(clients, scenario)
+
+
+class BrokenProxy(HoldProxy):
+    def should_cut(self, connection, data, *, is_request):
+        return True
+
+
+def test_client_stays_with_the_first_router_that_works(clients, cluster):
+    def scenario(client):
+        with (
+            BrokenProxy(cluster.http_url) as first,
+            HoldProxy(cluster.http_url) as second,
+            HoldProxy(cluster.http_url) as third,
+            Worker(client, cluster, f"{first.url},{second.url},{third.url}") as worker,
+        ):
+            worker.await_grant()
+            attempts = len(first.connections)
+            assert attempts, "the client has skipped the first router"
+            worker.keeps_lock(TTL_S)  # A stream that reaches its limit is no failure.
+            worker.releases()
+            assert len(first.connections) == attempts, "the client went back to the first router"
+            assert not third.connections, "the client went on to the third router"
+
+    for_each(clients, scenario)
+
+
+@pytest.mark.parametrize("form", [" \"{broken}/\" , '{url}/',\r\n", '"{broken}, {url}"'])
+def test_list_with_quotes_whitespace_and_a_final_comma_is_understood(clients, cluster, form):
+    def scenario(client):
+        with Worker(client, cluster, form.format(broken=broken.url, url=cluster.http_url)) as worker:
+            worker.await_grant()
+            worker.releases()
+
+    with BrokenProxy(cluster.http_url) as broken:
+        for_each(clients, scenario)
+
+
+@pytest.mark.parametrize("form", ["{url},{key}", "{url},holdfast://{host},{url}", " , "])
+def test_list_with_an_invalid_item_is_refused_without_showing_it(clients, cluster, form):
+    host = cluster.http_url.removeprefix("http://")
+    urls = form.format(url=cluster.http_url, key=cluster.api_key, host=host)
+    environment = {**os.environ, **cluster.environment, "HOLDFAST_HTTP_URL": urls}
+
+    def scenario(client):
+        command = [*client.command, f"refused/{client.name}", str(TTL_S), "0", client.folder]
+        done = subprocess.run(
+            command, env=environment, input="", capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        )
+        output = done.stdout + done.stderr
+        assert done.returncode != 0, "the list was accepted"
+        assert "HOLDFAST_HTTP_URL must be" in output, output
+        assert cluster.api_key[-20:] not in output, "the error shows the key"
+        assert host not in output, "the error shows the list"
+
+    for_each(clients, scenario)
+
+
+@killed_or_frozen
+def test_lock_of_a_failed_holder_with_a_list_is_free_within_twice_the_ttl(clients, cluster, routers, fault):
+    def scenario(client):
+        with Worker(client, cluster, routers[1]) as worker:
+            worker.await_grant()
+            worker.keeps_lock(0.75 * TTL_S)  # Just after a resume, a lock has the most time left.
+            worker.signal_all(fault)
+            wait_until(lambda: not worker.is_held(), "the lock to be free", LEASE_S_MAX, interval_s=0.2)
+
+    for_each(clients, scenario)

@@ -1,0 +1,17 @@
+<?php
+
+require __DIR__ . '/Holdfast.php';
+
+[, $name, $ttl, $step, $finish] = $argv;
+
+(new Holdfast\Client())->withLock($name, function (Holdfast\Lock $lock) use ($step, $finish) {
+    echo "held $lock->token\n";
+    while (!file_exists($finish)) {
+        usleep((int) ($step * 1e6));
+        if (!$lock->held()) {
+            echo "lost\n";
+            return;
+        }
+    }
+}, ttlMs: 1000 * $ttl, waitMs: 600_000);
+echo "released\n";

@@ -1,0 +1,14 @@
+# frozen_string_literal: true
+
+require_relative 'holdfast'
+
+$stdout.sync = true
+name, ttl, step, finish = ARGV
+Holdfast.new.hold(name, ttl: ttl.to_i, wait: 600) do |lock|
+  puts "held #{lock.token}"
+  sleep step.to_f until File.exist?(finish)
+rescue Holdfast::Lost
+  puts 'lost'
+  raise
+end
+puts 'released'
