@@ -26,6 +26,8 @@ install_optional_programs() {
   command -v busybox >/dev/null || need+=(busybox)
   command -v node >/dev/null || need+=(nodejs)
   php -r 'exit(extension_loaded("curl") ? 0 : 1);' 2>/dev/null || need+=(php-cli php-curl)
+  command -v composer >/dev/null || need+=(composer)
+  is_installed php-zip || need+=(php-zip) # Composer needs it to install from a folder of archives.
   # For Laravel's and Symfony's locks over the Redis protocol.
   for package in php-redis php-illuminate-cache php-illuminate-redis php-symfony-lock php-symfony-cache php-predis; do
     is_installed "$package" || need+=("$package")

@@ -8,7 +8,7 @@ permissions: {}
 
 jobs:
   dist:
-    runs-on: ubuntu-24.04 # It has helm and a C compiler.
+    runs-on: ubuntu-24.04 # It has helm, a C compiler, npm, gem and JDK 17.
     timeout-minutes: 60
     permissions:
       contents: read
@@ -19,7 +19,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make dist
+      - run: make dist dist-clients
       - name: Check that the package and the chart have the tag's version
         run: ls "dist/holdfast_locks-${GITHUB_REF_NAME#v}.tar.gz" "dist/holdfast-${GITHUB_REF_NAME#v}.tgz"
       - name: Build a wheel of PySyncObj, which publishes none
