@@ -165,7 +165,7 @@ export interface Leader extends Candidate {
 export type Work<Held, Result> = (held: Held) => Result | PromiseLike<Result>
 
 export class Holdfast {
-  /** The defaults are `HOLDFAST_HTTP_URL` and `HOLDFAST_API_KEY`. */
+  /** The defaults are `HOLDFAST_HTTP_URL` and `HOLDFAST_API_KEY`. `url` may list several routers, separated by commas. */
   constructor(options?: { url?: string; key?: string })
   /** Runs `work` while the lock is held. Rejects with `LockLost` if it was lost before `work` had ended. */
   withLock<T>(name: string, options: LockOptions | undefined, work: Work<Lock, T>): Promise<T>
