@@ -7,9 +7,11 @@ import re
 import pytest
 
 from tests.support.optional import needs
+from tests.system.integration.examples import blocks
 
+from .options import OptionTests
 from .proxy import HoldProxy
-from .scenario import Program, await_free, build_go
+from .scenario import CLIENTS, Program, await_free, build_go
 
 pytestmark = [needs("go"), pytest.mark.long]
 
@@ -72,3 +74,82 @@ func main() {
         with Program([program], cluster, proxy.url) as running:
             assert [running.said(), running.said()] == ["<nil> true", "context deadline exceeded true"]
     assert 3000 < max(map(int, waits)) <= 3750
+
+
+OPTIONS = """
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strconv"
+	"time"
+
+	"example/holdfast"
+)
+
+// Released programs may depend on these forms.
+var _ = holdfast.Client{"", ""} == holdfast.Client{}
+var _ func(context.Context, string, holdfast.Options) (*holdfast.Lock, error) = holdfast.Client{}.Hold
+
+func run(action, name string, more []string) error {
+	ctx, cancel := context.WithCancel(context.Background())
+	if action == "get" {
+		state, err := holdfast.Client{}.Get(ctx, name)
+		if err != nil {
+			return err
+		}
+		fmt.Println(state.Name, state.Held, state.HolderCount, state.Waiters, state.Capacity)
+		for _, h := range state.Holders {
+			fmt.Printf("%d %s %d %d x%x\\n", h.Token, h.Mode, h.Permits, h.Process.PID, h.Metadata)
+		}
+		return nil
+	}
+	mode := holdfast.Shared()
+	if more[0] == "permits" {
+		permits, _ := strconv.Atoi(more[1])
+		capacity, _ := strconv.Atoi(more[2])
+		mode = holdfast.Permits(permits, capacity)
+	}
+	if action == "cancel" {
+		go func() { fmt.Scanln(); cancel() }()
+		defer time.Sleep(time.Minute)
+	}
+	locker := holdfast.Client{}.With(mode, holdfast.Metadata(more[3]))
+	return locker.WithLock(ctx, name, holdfast.Options{time.Minute, time.Minute}, func(lock *holdfast.Lock) error {
+		fmt.Println("held", lock.Token)
+		fmt.Scanln()
+		return nil
+	})
+}
+
+func main() {
+	var problem *holdfast.Problem
+	if err := run(os.Args[1], os.Args[2], os.Args[3:]); errors.As(err, &problem) {
+		fmt.Println(problem.Code)
+	} else if err != nil {
+		fmt.Println(err)
+	}
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def command(tmp_path_factory):
+    return [build_go(OPTIONS, tmp_path_factory.mktemp("options"))]
+
+
+class TestOptions(OptionTests):
+    def test_metadata_that_is_not_utf8_is_refused(self, command, cluster):
+        with Program([*command, "hold", "binary", "shared", "0", "0", b"\xff"], cluster) as running:
+            assert running.said() == r'holdfast: metadata must be UTF-8, got "\xff"'
+
+
+def test_semaphore_in_the_readme_runs(cluster, tmp_path):
+    first, second = blocks((CLIENTS / "go/README.md").read_text(), "go")
+    start = "func main() {\nclient, ctx := holdfast.Client{}, context.Background()\n"
+    source = f"{first.partition('func main')[0]}{start}{second}\nlog.Print(err)\n}}"
+    with Program([build_go(source, tmp_path)], cluster) as running:
+        assert running.said().startswith("report 7 on ")

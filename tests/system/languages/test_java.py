@@ -7,7 +7,9 @@ import subprocess
 import pytest
 
 from tests.support.optional import needs
+from tests.system.integration.examples import blocks
 
+from .options import OptionTests
 from .scenario import CLIENTS, Program, await_free, break_lock
 
 pytestmark = [needs("javac"), pytest.mark.long]
@@ -26,7 +28,7 @@ class Main {
                 if (name.equals("callback")) loss.thenAccept(reason -> {});
                 if (!lock.held() || loss.isDone()) throw new AssertionError();
                 System.out.println("held " + lock.token());
-                // The client's threads end with the loss.
+                // The keeper ends with the loss.
                 for (var thread : Thread.getAllStackTraces().keySet()) {
                     if (thread.getName().equals("holdfast")) thread.join();
                 }
@@ -48,13 +50,77 @@ class Main {
 """
 
 
+def build(source, folder, package=""):
+    """Compile a program that uses the client, and return its command."""
+    (folder / "Main.java").write_text(source)
+    (folder / "Holdfast.java").write_text(package + (CLIENTS / "java/Holdfast.java").read_text())
+    subprocess.run(["javac", "-d", ".", "Holdfast.java", "Main.java"], cwd=folder, check=True)
+    return ["env", "LC_ALL=C.UTF-8", "java", "-XX:TieredStopAtLevel=1", "-cp", folder, "Main"]
+
+
 def test_close_throws_only_for_a_loss_that_the_program_has_not_observed(cluster, tmp_path):
     names = ["held", "isDone", "join", "get", "getNow", "callback", "late-callback", "unobserved"]
-    (tmp_path / "Main.java").write_text(PROGRAM)
-    subprocess.run(["javac", "-d", tmp_path, CLIENTS / "java/Holdfast.java", tmp_path / "Main.java"], check=True)
-    with Program(["java", "-cp", tmp_path, "Main", *names], cluster) as running:
+    with Program([*build(PROGRAM, tmp_path), *names], cluster) as running:
         for name in names:
             running.token()
             break_lock(cluster, name)
             await_free(cluster, name)
             assert running.said() == ("forced" if name == "unobserved" else "returned"), name
+
+
+OPTIONS = """
+import holdfast.Holdfast;
+import java.time.Duration;
+import java.util.HexFormat;
+
+class Main {
+    public static void main(String[] args) throws Exception {
+        try {
+            if (args[0].equals("get")) get(args[1]);
+            else hold(args);
+        } catch (Holdfast.Problem problem) {
+            System.out.println(problem.code());
+        } catch (InterruptedException cancelled) {
+            Thread.sleep(60_000);
+        }
+    }
+
+    static void get(String name) throws Exception {
+        var s = new Holdfast().get(name);
+        System.out.printf("%s %s %d %d %d%n", s.name(), s.held(), s.holderCount(), s.waiters(), s.capacity());
+        for (var h : s.holders()) {
+            var metadata = HexFormat.of().formatHex(h.metadata().getBytes("UTF-8"));
+            System.out.printf("%d %s %d %d x%s%n", h.token(), h.mode(), h.permits(), h.pid(), metadata);
+        }
+    }
+
+    static void hold(String[] args) throws Exception {
+        var mode = args[2].equals("shared") ? Holdfast.Options.shared()
+            : Holdfast.Options.permits(Integer.parseInt(args[3]), Integer.parseInt(args[4]));
+        var main = Thread.currentThread();
+        var input = new java.util.Scanner(System.in);
+        if (args[0].equals("cancel")) new Thread(() -> { input.nextLine(); main.interrupt(); }).start();
+        var minute = Duration.ofMinutes(1);
+        try (var lock = new Holdfast().hold(args[1], minute, minute, mode.withMetadata(args[5]))) {
+            System.out.println("held " + lock.token());
+            input.hasNextLine();
+        }
+    }
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def command(tmp_path_factory):
+    return build(OPTIONS, tmp_path_factory.mktemp("options"), "package holdfast;")
+
+
+class TestOptions(OptionTests):
+    """The program imports the client from a package."""
+
+
+def test_semaphore_in_the_readme_runs(cluster, tmp_path):
+    example = blocks((CLIENTS / "java/README.md").read_text(), "java")[-1]
+    main = f"public static void main(String[] args) throws Exception {{ var holdfast = new Holdfast(); {example} }}"
+    with Program(build(f"import java.time.Duration; class Main {{ {main} }}", tmp_path), cluster) as running:
+        assert running.said().startswith("report 7 on ")
