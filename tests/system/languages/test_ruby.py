@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -11,8 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.optional import needs
+from tests.support.polling import wait_until
+from tests.system.integration.examples import blocks
 
-from .scenario import Program, await_free, break_lock, state
+from .proxy import HoldProxy
+from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock, state
 
 pytestmark = [needs("ruby"), pytest.mark.long]
 
@@ -266,3 +270,127 @@ end
         running.token()
         break_lock(cluster, "task")
         assert [running.said() for _ in range(4)] == ["noticed", "forced", "released", "(the end)"]
+
+
+def test_shared_locks_and_permits_are_held_together_up_to_the_capacity(cluster):
+    program = """
+$stdout.sync = true
+holdfast = Holdfast.new
+holdfast.hold('ruby-shared', mode: :shared) do
+  holdfast.hold('ruby-shared', mode: 'shared') do
+    holdfast.hold('ruby-permits', mode: :permits, permits: 2, capacity: 3) do
+      holdfast.hold('ruby-permits', mode: :permits, capacity: 3) do
+        holdfast.hold('ruby-permits', mode: :permits, capacity: 3) { puts 'held' }
+      rescue Holdfast::Problem => e
+        puts e.code
+        sleep
+      end
+    end
+  end
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "lock-timeout"
+        assert [holder["mode"] for holder in state(cluster, "ruby-shared")["holders"]] == ["shared", "shared"]
+        assert sorted(holder["permits"] for holder in state(cluster, "ruby-permits")["holders"]) == [1, 2]
+
+
+def test_get_reads_a_free_and_a_held_lock_with_awkward_strings(cluster):
+    name, metadata = 'ruby/../b %2F?"é"', 'event: lost\n\n"\\ 🔒'
+    program = """
+name, metadata = JSON.parse(ARGV[0])
+holdfast = Holdfast.new
+puts JSON.generate(holdfast.get(name).values_at('held', 'holders'))
+holdfast.hold(name, metadata:) do |lock|
+  holder, = holdfast.get(name)['holders']
+  puts JSON.generate([holder['token'] == lock.token, holder['metadata']], ascii_only: true)
+end
+"""
+    with Program([*RUBY, program, json.dumps([name, metadata])], cluster) as running:
+        assert json.loads(running.said()) == [False, []]
+        assert json.loads(running.said()) == [True, metadata]
+
+
+def test_invalid_fields_are_refused_at_once(cluster):
+    program = """
+[{ mode: :both }, { mode: :permits, permits: 0 }, { mode: :permits, permits: 4, capacity: 3 }, { capacity: 3 },
+ { metadata: 'x' * 1025 }, { metadata: 7 }].each do |options|
+  Holdfast.new.hold('ruby-invalid', wait: 600, **options) { puts 'held' }
+rescue Holdfast::Problem => e
+  puts e.status
+end
+Holdfast.new.get('') rescue puts $!.status
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert list(iter(running.said, "(the end)")) == ["400"] * 7
+
+
+def test_retry_gets_the_grant_of_the_first_attempt_with_its_fields(cluster):
+    program = """
+$stdout.sync = true
+Holdfast.new.hold('ruby-retried', mode: :permits, permits: 2, capacity: 5, metadata: 'm') do |lock|
+  puts "held #{lock.token}"
+  sleep
+end
+"""
+    with (
+        HoldProxy(cluster.http_url, lose_first=True) as proxy,
+        Program([*RUBY, program], cluster, proxy.url) as running,
+    ):
+        token = running.token()
+        (holder,) = state(cluster, "ruby-retried")["holders"]
+        assert (holder["token"], holder["permits"], holder["metadata"]) == (token, 2, "m")
+
+
+def test_cleanup_of_a_cancelled_wait_releases_its_permits(cluster):
+    program = """
+begin
+  Holdfast.new.hold('ruby-cancelled', ttl: 300, mode: :permits, permits: 2, capacity: 5, metadata: 'm') { sleep }
+rescue SignalException
+  sleep
+end
+"""
+    with HoldProxy(cluster.http_url) as proxy:
+        proxy.should_cut = lambda *_, is_request: setattr(proxy.connections[0], "passes_responses", False)
+        with Program([*RUBY, program], cluster, proxy.url) as running:
+            wait_until(lambda: state(cluster, "ruby-cancelled")["held"], "the grant", PATIENCE_S)
+            running.process.send_signal(signal.SIGTERM)
+            await_free(cluster, "ruby-cancelled")
+
+
+def test_release_and_get_work_without_new_threads_also_for_the_timeout_of_net_http(cluster):
+    program = """
+$VERBOSE = nil
+holdfast = Holdfast.new
+holdfast.hold('ruby-threadless', ttl: 300, max_step: 1) do
+  def Thread.new(*) = raise(ThreadError, "can't create Thread")
+  Net::HTTP.prepend(Module.new { def start = open_timeout ? Thread.new : super })
+end
+p holdfast.get('ruby-threadless')['held']
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "false"
+
+
+def test_unexpected_error_in_the_keeper_interrupts_the_block(cluster):
+    program = """
+Thread.singleton_class.prepend(Module.new { def new(*) = $failing ? raise(NoMemoryError) : super })
+begin
+  Holdfast.new.hold('ruby-failing', ttl: 3, max_step: 0) do
+    $failing = true
+    sleep 600
+  ensure
+    $failing = false
+  end
+rescue Holdfast::Lost => e
+  puts e.reason
+end
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == "disconnected"
+
+
+def test_readme_example_prints_the_metadata_of_a_semaphore(cluster):
+    example = blocks((CLIENTS / "ruby/README.md").read_text(), "ruby")[1]
+    with Program([*RUBY, f"holdfast = Holdfast.new\n{example}"], cluster) as running:
+        assert running.said() == "report 7"
