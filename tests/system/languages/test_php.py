@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -12,6 +13,7 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.system.integration.examples import blocks
 
 from .proxy import HoldProxy
 from .scenario import PATIENCE_S, Program, await_free, break_lock, php_curl, state
@@ -131,14 +133,17 @@ foreach ([3.9, 3.9, 3.9, 11] as $seconds) {{
 
 
 @pytest.mark.parametrize("helper", ["true", "false"])
-def test_wait_that_a_signal_handler_ends_leaves_nothing_held(cluster, helper):
-    name = f"cancelled-{helper}"
+@pytest.mark.parametrize(
+    "fields", ["", ", mode: 'permits', permits: 2, capacity: 5, metadata: 'm'"], ids=["lock", "permits"]
+)
+def test_wait_that_a_signal_handler_ends_leaves_nothing_held(cluster, helper, fields):
+    name = f"cancelled-{helper}-{len(fields)}"
     program = f"""
 require '{CLIENT}';
 pcntl_async_signals(true);
 pcntl_signal(SIGALRM, fn () => throw new LogicException());
 try {{
-    (new Holdfast\\Client(helper: {helper}))->lock('{name}', ttlMs: 300_000, waitMs: 60_000);
+    (new Holdfast\\Client(helper: {helper}))->lock('{name}', ttlMs: 300_000, waitMs: 60_000{fields});
 }} catch (LogicException) {{
     echo "cancelled\\n";
 }}
@@ -151,3 +156,99 @@ sleep(600);
             running.process.send_signal(signal.SIGALRM)
             assert running.said() == "cancelled"
             await_free(cluster, name)
+
+
+@pytest.mark.parametrize("helper", ["true", "false"])
+def test_shared_locks_and_permits_are_held_together_up_to_the_capacity(cluster, helper):
+    shared, permits = f"php-shared-{helper}", f"php-permits-{helper}"
+    program = f"""
+require '{CLIENT}';
+$holdfast = new Holdfast\\Client(helper: {helper});
+$locks = [
+    $holdfast->lock('{shared}', mode: 'shared'),
+    $holdfast->lock('{shared}', mode: 'shared'),
+    $holdfast->lock('{permits}', mode: 'permits', permits: 2, capacity: 3),
+    $holdfast->lock('{permits}', mode: 'permits', capacity: 3),
+];
+try {{
+    $holdfast->withLock('{permits}', fn () => print("held\\n"), mode: 'permits', capacity: 3);
+}} catch (Holdfast\\HoldfastError $error) {{
+    echo $error->getCode(), "\\n";
+}}
+sleep(600);
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        assert running.said() == "lock-timeout"
+        assert [holder["mode"] for holder in state(cluster, shared)["holders"]] == ["shared", "shared"]
+        assert sorted(holder["permits"] for holder in state(cluster, permits)["holders"]) == [1, 2]
+
+
+def test_get_reads_a_free_and_a_held_lock_with_awkward_strings(cluster):
+    name, metadata = 'php/../b %2F?"é"', 'event: lost\n\n"\\ 🔒'
+    program = f"""
+require '{CLIENT}';
+[$name, $metadata] = json_decode($argv[1]);
+$holdfast = new Holdfast\\Client();
+echo json_encode($holdfast->get($name)['holders']), "\\n";
+$holdfast->withLock($name, function ($lock) use ($holdfast, $name) {{
+    [$holder] = $holdfast->get($name)['holders'];
+    echo json_encode([$holder['token'] === $lock->token, $holder['metadata']]), "\\n";
+}}, metadata: $metadata);
+"""
+    with Program(["php", "-r", program, json.dumps([name, metadata])], cluster) as running:
+        assert running.said() == "[]"
+        assert json.loads(running.said()) == [True, metadata]
+
+
+def test_invalid_fields_are_refused_at_once(cluster):
+    program = f"""
+require '{CLIENT}';
+$invalid = [['mode' => 'both'], ['permits' => 0], ['capacity' => 3], ['metadata' => str_repeat('x', 1025)]];
+foreach ($invalid as $fields) {{
+    try {{
+        (new Holdfast\\Client())->lock('php-invalid', 30_000, 600_000, ...$fields);
+    }} catch (Holdfast\\HoldfastError $error) {{
+        echo $error->status, "\\n";
+    }}
+}}
+"""
+    with Program(["php", "-r", program], cluster) as running:
+        assert list(iter(running.said, "(the end)")) == ["400"] * 4
+
+
+def test_retry_gets_the_grant_of_the_first_attempt_with_its_fields(cluster):
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('php-retried', mode: 'permits', permits: 2, capacity: 5, metadata: '0');
+echo "held $lock->token\\n";
+sleep(600);
+"""
+    with (
+        HoldProxy(cluster.http_url, lose_first=True) as proxy,
+        Program(["php", "-r", program], cluster, proxy.url) as running,
+    ):
+        token = running.token()
+        (holder,) = state(cluster, "php-retried")["holders"]
+        assert (holder["token"], holder["permits"], holder["metadata"]) == (token, 2, "0")
+
+
+def test_later_locks_avoid_the_router_that_has_failed_a_helper(cluster):
+    program = f"""
+require '{CLIENT}';
+$holdfast = new Holdfast\\Client();
+foreach ([1, 2, 3] as $round) $holdfast->lock('php-listed')->release();
+echo json_encode($holdfast->get('php-listed')['held']), "\\n";
+"""
+    with HoldProxy(cluster.http_url) as silent:
+        silent.drop_everything()
+        with Program(["php", "-r", program], cluster, f"{silent.url},{cluster.http_url}") as running:
+            assert running.said() == "false"
+        assert len(silent.connections) == 1
+
+
+def test_readme_example_prints_the_metadata_of_a_semaphore(cluster):
+    example = blocks(CLIENT.with_name("README.md").read_text(), "php")[1]
+    with Program(
+        ["php", "-r", f"require '{CLIENT}'; $holdfast = new Holdfast\\Client(); {example}"], cluster
+    ) as running:
+        assert running.said() == "report 7"
