@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from contextlib import AsyncExitStack
 
 import pytest
 
 from holdfast._transport.api_keys import follow_file
 from holdfast.errors import InvalidArgument
 from holdfast.locust import RequestFailed
-from holdfast.locust._http import HttpClient
-from holdfast.locust._target import ADDRESS_VARIABLES, address_of, without_credentials
+from holdfast.locust._http import HttpClient, Router
+from holdfast.locust._target import ADDRESS_VARIABLES, address_of, urls_of, without_credentials
 from tests.support.tenants import key_text
 
 KEY = key_text("abcdefghijkl")
@@ -30,6 +32,7 @@ def no_settings(monkeypatch):
         (f"{KEY}@router:1", "router:1"),
         (f"http://router:1/?key={KEY}", "http://router:1/"),
         (f"http://router:1/{KEY}", "http://router:1/hf_abcdefghijkl_<hidden>"),
+        (f"http://a:1?key={KEY}, https://me:pass,word@b:2", "http://a:1, https://b:2"),
         ("holdfast+unix:///run/me@host/agent.sock", "holdfast+unix:///run/me@host/agent.sock"),
     ],
 )
@@ -81,6 +84,57 @@ async def test_http_client_reads_chunks_reconnects_after_a_close_and_fails_on_a_
         with pytest.raises(RequestFailed, match="bad-response"):
             await client.post("/", {})
         await client.close()
+
+
+@pytest.mark.parametrize("form", ["{},{}", ' "{}", "{}" ', "'{}, {},'", '"{}","{}",'])
+def test_list_of_urls_may_have_quotes_whitespace_and_a_final_comma(form):
+    assert urls_of(address_of("http", form.format("http://me@a:1", "https://b:2"))) == ["http://a:1", "https://b:2"]
+
+
+GRANT = b"200 OK", b'{"token": 7, "lock_id": "id", "expires_in_ms": 1000}'
+PROXY_ERROR = b"521 Down", b"<html>"
+
+
+@pytest.fixture
+async def serve():
+    """Provide a function that starts a server with a list of responses, and returns its address and its requests."""
+
+    async def start(*responses):
+        requests = []
+
+        async def respond(reader, writer):
+            requests.append((await reader.readuntil(b"}")).decode())
+            if response := responses[len(requests) - 1]:
+                status, body = response
+                writer.write(
+                    b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body)
+                )
+            else:
+                await reader.read()
+            writer.close()
+
+        server = await stack.enter_async_context(await asyncio.start_server(respond, "127.0.0.1", 0))
+        return server.sockets[0].getsockname(), requests
+
+    async with AsyncExitStack() as stack:
+        yield start
+
+
+@pytest.mark.parametrize("failure", [PROXY_ERROR, pytest.param(None, id="silent", marks=pytest.mark.long)])
+async def test_http_client_repeats_a_failed_acquire_at_the_next_router_and_stays_there(serve, failure):
+    (first, failed), (second, served) = await serve(failure), await serve(GRANT, GRANT)
+    client = HttpClient(first, KEY, others=[Router(second, None, "")])
+    assert [(await client.acquire("a")).token for _ in range(2)] == [7, 7]
+    keys = [re.search("Idempotency-Key: (.+)", request)[1] for request in failed + served]
+    assert keys[0] == keys[1] != keys[2]
+
+
+async def test_http_clients_wait_outlasts_a_proxys_error_but_not_the_routers_own(serve):
+    internal = b"500 Error", b'{"type": "urn:holdfast:error:internal", "code": "internal"}'
+    client = HttpClient((await serve(PROXY_ERROR, GRANT, internal))[0], KEY)
+    assert (await client.acquire("a", wait_s=60)).token == 7
+    with pytest.raises(RequestFailed, match="internal"):
+        await client.acquire("a", wait_s=60)
 
 
 async def test_http_client_follows_its_key_file(tmp_path):

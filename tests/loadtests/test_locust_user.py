@@ -137,6 +137,13 @@ def test_documented_locustfile_takes_locks_on_all_interfaces_with_only_a_tenants
     assert code == 0, log
 
 
+def test_http_user_skips_a_dead_router_in_its_list(cluster, tmp_path):
+    urls = f"https://127.0.0.1:{free_ports(1)[0]}, {cluster.settings['HOLDFAST_HTTP_URL']}"
+    variables = {**cluster.settings, "HOLDFAST_HTTP_URL": urls}
+    code, _, log = locust(tmp_path, EXAMPLE + ALL_INTERFACES, variables, until=on_all("release"))
+    assert code == 0, log
+
+
 def test_timeouts_have_their_own_rows_and_do_not_fail_the_run(cluster, tmp_path):
     rows = on_all("acquire", "acquire (busy)", "release")
     code, _, log = locust(tmp_path, GREEDY + ALL_INTERFACES, cluster.settings, until=rows)

@@ -31,11 +31,11 @@ from holdfast_common.protocol.text.addresses import join_address, parse_host_por
 from holdfast_common.protocol.text.values import read_env
 
 from . import _sdk
-from ._http import HttpClient
+from ._http import HttpClient, Router
 from ._leases import Leases
 from ._messages import CLOSE, IS_CONNECTED, LENGTH_PREFIX, OPEN, Request, Result, encode_frame
 from ._results import CONNECTION_FAILED, RequestFailed
-from ._target import CERT_VARIABLE, http_context, interface_of, trust_store
+from ._target import CERT_VARIABLE, http_context, interface_of, trust_store, urls_of
 
 TIMEOUT_S: Final = 15.0
 """The deadline of an operation, in addition to the time that it may wait for a lock."""
@@ -153,6 +153,28 @@ async def _connect(through: str, address: str, api_key: str | None) -> Any:
     if through == "sdk":
         has_certificate = address and parse_url(address).tls and read_env(CERT_VARIABLE)
         return await _sdk.connect(address or None, api_key, trust_store("sdk").current() if has_certificate else None)
+    client: Any
+    if through == "http":
+        first, *others = (
+            Router(endpoint, http_context if secure else None, base)
+            for endpoint, secure, base in (_parse_address(through, url) for url in urls_of(address))
+        )
+        client = HttpClient(first.address, key_of(api_key), first.tls, first.base, others)
+    else:
+        from . import _grpc  # noqa: PLC0415 - the import is slow, and most runs do not need it
+
+        endpoint, secure, _ = _parse_address(through, address)
+        client = await _grpc.connect(join_address(*endpoint), key_of(api_key), tls=secure)
+    try:
+        await client.probe()
+    except BaseException:
+        await client.close()
+        raise
+    return client
+
+
+def _parse_address(through: str, address: str) -> tuple[tuple[str, int], bool, str]:
+    """Return the host and port of a URL, whether it uses TLS, and its path. Raises :class:`InvalidArgument`."""
     try:
         url = urlsplit(address)
         secure = url.scheme.endswith("s")
@@ -161,19 +183,7 @@ async def _connect(through: str, address: str, api_key: str | None) -> Any:
         raise InvalidArgument(f"in {quoted(address)}, {error}") from None
     if interface_of(address) != through:
         raise InvalidArgument(f"the address must begin with {through}:// or {through}s://, got {quoted(address)}")
-    client: Any
-    if through == "http":
-        client = HttpClient(endpoint, key_of(api_key), http_context if secure else None, url.path.rstrip("/"))
-    else:
-        from . import _grpc  # noqa: PLC0415 - the import is slow, and most runs do not need it
-
-        client = await _grpc.connect(join_address(*endpoint), key_of(api_key), tls=secure)
-    try:
-        await client.probe()
-    except BaseException:
-        await client.close()
-        raise
-    return client
+    return endpoint, secure, url.path.rstrip("/")
 
 
 async def _serve(descriptor: int) -> None:

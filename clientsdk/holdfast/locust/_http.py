@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -16,6 +18,11 @@ from ._keys import Bearer
 from ._results import LIST_LIMIT, TTL_MS, TTL_S, Grant, RequestFailed
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
+ATTEMPT_S: Final = 2.0
+"""The time after which a request goes to the next router, in addition to the time that it may wait for a lock."""
+RETRY_DELAY_S: Final = 0.25
+PROBLEM_TYPE: Final = b'"urn:holdfast:error:'
+"""The start of the ``type`` of a router's own errors."""
 
 
 class HttpConnection(asyncio.Protocol):
@@ -91,23 +98,64 @@ def _decode_chunked(rest: bytes) -> bytes | None:
         body, rest = body + rest[:size], rest[size + 2 :]
 
 
-class HttpClient:
-    """A client that keeps its connections open, and opens another one whenever all are in use.
+class Router:
+    """The connections to one URL. They stay open, and another one is opened whenever all are in use."""
 
-    Its methods raise ``OSError`` if a connection fails. ``base`` is the path at which a proxy serves the router.
+    def __init__(self, address: tuple[str, int], tls: Callable[[], ssl.SSLContext] | None, base: str) -> None:
+        self.address = address
+        self.tls = tls
+        self.base = base
+        self._headers = f"Host: {join_address(*address)}\r\nContent-Type: application/json\r\n"
+        self._connections: list[HttpConnection] = []
+        self._idle: list[HttpConnection] = []
+
+    async def request(self, method: str, path: str, headers: str, body: str) -> tuple[int, bytes]:
+        head = f"{method} {self.base}{path} HTTP/1.1\r\n{self._headers}{headers}"
+        connection = await self._get_connection()
+        try:
+            response = await connection.request(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+        except asyncio.CancelledError:
+            connection.close()
+            raise
+        self._idle.append(connection)
+        return response
+
+    async def probe(self) -> None:
+        self._idle.append(await self._get_connection())
+
+    def close(self) -> None:
+        for connection in self._connections:
+            connection.close()
+
+    async def _get_connection(self) -> HttpConnection:
+        while self._idle:
+            connection = self._idle.pop()
+            if connection.is_open:
+                return connection
+        loop = asyncio.get_running_loop()
+        _, connection = await loop.create_connection(
+            HttpConnection, *self.address, ssl=self.tls() if self.tls else None
+        )
+        self._connections = [*(each for each in self._connections if each.is_open), connection]
+        return connection
+
+
+class HttpClient:
+    """A client that stays with one router, and moves on to the next of ``others`` after a failed attempt.
+
+    Its methods raise ``OSError`` if no connection works. ``base`` is the path at which a proxy serves the router.
     """
 
     def __init__(
-        self, address: tuple[str, int], api_key: str, tls: Callable[[], ssl.SSLContext] | None = None, base: str = ""
+        self,
+        address: tuple[str, int],
+        api_key: str,
+        tls: Callable[[], ssl.SSLContext] | None = None,
+        base: str = "",
+        others: Sequence[Router] = (),
     ) -> None:
-        self._address = address
-        self._tls = tls
-        self._base_path = base
-        host = join_address(*address)
+        self._routers = [Router(address, tls, base), *others]
         self._bearer = Bearer(api_key)
-        self._headers = f"Host: {host}\r\nContent-Type: application/json\r\n"
-        self._connections: list[HttpConnection] = []
-        self._idle: list[HttpConnection] = []
 
     async def acquire(
         self,
@@ -155,45 +203,66 @@ class HttpClient:
 
     async def post(self, path: str, fields: dict[str, Any]) -> Any:
         """Send a JSON object, and return the decoded response. Raises :class:`RequestFailed` unless it succeeds."""
-        return await self._send("POST", path, json.dumps(fields))
+        return await self._send("POST", path, fields)
 
     async def probe(self) -> None:
         """Open the first connection."""
-        self._idle.append(await self._get_connection())
+        for _ in self._routers[1:]:
+            try:
+                async with asyncio.timeout(ATTEMPT_S):
+                    return await self._routers[0].probe()
+            except OSError:
+                self._move_on(self._routers[0])
+        return await self._routers[0].probe()
 
     async def close(self) -> None:
-        for connection in self._connections:
-            connection.close()
+        for router in self._routers:
+            router.close()
 
-    async def _send(self, method: str, path: str, body: str = "") -> Any:
-        head = f"{self._headers}Authorization: {self._bearer.header()}\r\n"
-        request = f"{method} {self._base_path}{path} HTTP/1.1\r\n{head}Content-Length: {len(body)}\r\n\r\n{body}"
-        connection = await self._get_connection()
-        try:
-            status, content = await connection.request(request.encode())
-        except asyncio.CancelledError:
-            connection.close()
-            raise
-        self._idle.append(connection)
-        try:
-            response = json.loads(content)
-            if 200 <= status < 300:
-                return response
-            raise RequestFailed(response["code"], response.get("detail", ""), response.get("retry_after_ms", 0))
-        except (ValueError, LookupError, TypeError):
-            raise RequestFailed("bad-response", f"the response with HTTP status {status} is not Holdfast's") from None
+    async def _send(self, method: str, path: str, fields: dict[str, Any] | None = None) -> Any:
+        """Try each router at most once, except that a proxy's own error does not end a wait."""
+        headers = f"Authorization: {self._bearer.header()}\r\n"
+        untried = len(self._routers) - 1
+        if untried and path in ("/v1/acquire", "/v1/sessions"):
+            headers += f"Idempotency-Key: {secrets.token_hex(16)}\r\n"
+        wait_s = fields.get("wait_ms", 0) / 1000 if fields else 0
+        end_s = time.monotonic() + wait_s
+        while True:
+            router = self._routers[0]
+            body = "" if fields is None else json.dumps(fields)
+            try:
+                async with asyncio.timeout(wait_s + ATTEMPT_S) if untried else nullcontext():
+                    status, content = await router.request(method, path, headers, body)
+            except OSError:
+                self._move_on(router)
+                if not untried:
+                    raise
+            else:
+                if status >= 500:
+                    self._move_on(router)
+                # The router's own errors are results of the load test.
+                if status < 500 or PROBLEM_TYPE in content or not (untried or time.monotonic() < end_s):
+                    return _decode(status, content)
+                if not untried:
+                    await asyncio.sleep(RETRY_DELAY_S)
+            untried = max(untried - 1, 0)
+            if fields and wait_s:
+                wait_s = max(end_s - time.monotonic(), 0)
+                fields = fields | {"wait_ms": _to_ms(wait_s)}
 
-    async def _get_connection(self) -> HttpConnection:
-        while self._idle:
-            connection = self._idle.pop()
-            if connection.is_open:
-                return connection
-        loop = asyncio.get_running_loop()
-        _, connection = await loop.create_connection(
-            HttpConnection, *self._address, ssl=self._tls() if self._tls else None
-        )
-        self._connections = [*(each for each in self._connections if each.is_open), connection]
-        return connection
+    def _move_on(self, failed: Router) -> None:
+        if self._routers[0] is failed:  # Several requests that see one fault move only once.
+            self._routers = [*self._routers[1:], failed]
+
+
+def _decode(status: int, content: bytes) -> Any:
+    try:
+        response = json.loads(content)
+        if 200 <= status < 300:
+            return response
+        raise RequestFailed(response["code"], response.get("detail", ""), response.get("retry_after_ms", 0))
+    except (ValueError, LookupError, TypeError):
+        raise RequestFailed("bad-response", f"the response with HTTP status {status} is not Holdfast's") from None
 
 
 def _to_ms(seconds: float) -> int:

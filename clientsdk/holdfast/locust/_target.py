@@ -30,11 +30,19 @@ _INTERFACES: Final = {
     "grpcs": "grpc",
 }
 _USER_INFO: Final = re.compile(r"\A((?:[\w+]+://)?+)(?!/).*@", re.DOTALL)
+_NEXT_URL: Final = re.compile(r"(,\W*)(?=https?://)", re.IGNORECASE)
 
 
 def without_credentials(address: str) -> str:
-    """Remove the user, the password and the query from an address, and hide any API key that remains."""
-    return without_secrets(re.split(r"[?#]", _USER_INFO.sub(r"\1", address))[0])
+    """Remove the user, the password and the query from each URL of an address, and hide any API key that remains."""
+    return without_secrets(
+        "".join(re.split(r"[?#]", _USER_INFO.sub(r"\1", url))[0] for url in _NEXT_URL.split(address))
+    )
+
+
+def urls_of(address: str) -> list[str]:
+    """Split a comma-separated list of URLs, which may end with a comma."""
+    return [clean_input(url).strip("\"'") for url in address.removesuffix(",").split(",")]
 
 
 def interface_of(address: str) -> str:
@@ -43,7 +51,7 @@ def interface_of(address: str) -> str:
 
 
 def _scheme(address: str) -> str:
-    return clean_input(address).partition("://")[0].lower()
+    return urls_of(clean_input(address))[0].partition("://")[0].lower()
 
 
 def _is_secure(address: str) -> bool:
@@ -65,7 +73,7 @@ def address_of(interface: str, *hosts: str) -> str:
     configured = next((host for host in hosts if interface_of(host) == interface), "") or read_env(
         ADDRESS_VARIABLES[interface]
     )
-    address = without_credentials(clean_input(configured))
+    address = without_credentials(clean_input(configured).lstrip("\"'"))
     if interface == "sdk":
         return address
     if not address:
