@@ -108,7 +108,8 @@ def test_composer_installs_the_archive(dist: Path, settings: dict[str, str], tmp
     (tmp_path / "composer.json").write_text('{"repositories": {"packagist.org": false}}')
     variables = {"COMPOSER_HOME": str(tmp_path / "home"), "COMPOSER_DISABLE_NETWORK": "1"}
     run("composer", "-n", "config", "repositories.holdfast", "artifact", dist, cwd=tmp_path, **variables)
-    run("composer", "-n", "require", f"holdfast/locks:{holdfast.__version__}", cwd=tmp_path, **variables)
+    run("composer", "-n", "require", "holdfast/locks", cwd=tmp_path, **variables)
+    assert f'"version": "{holdfast.__version__}"' in (tmp_path / "composer.lock").read_text()
     assert (tmp_path / "vendor/holdfast/locks/LICENSE").read_bytes() == LICENCE
     work = 'function openOrders() { return [1]; }\nfunction bill($order, $token) { echo "token $token"; }\n'
     program = example("php", "php").replace("'Holdfast.php'", "'vendor/autoload.php'")
@@ -148,10 +149,11 @@ def test_go_installs_the_module_from_a_git_address(settings: dict[str, str], tmp
         "GOMODCACHE": str(tmp_path / "modules"),
         "GOFLAGS": "-modcacherw",  # so that the folder can be deleted
     }
-    run("sh", "-c", "git init -b main && git add . && git commit -m Add", cwd=repository, **variables)
+    run("sh", "-c", "git init && git add . && git commit -m Add", cwd=repository, **variables)
     project.mkdir()
-    replace = "replace holdfast => git.example.test/holdfast.git/clientsdk/languages/go main"
-    (project / "go.mod").write_text(f"module example\n\ngo 1.19\n\n{replace}\n")
+    (project / "go.mod").write_text("module example\n\ngo 1.19\n")
     (project / "main.go").write_text(example("go", "go").replace('"example/holdfast"', '"holdfast"'))
-    run("go", "mod", "tidy", cwd=project, **variables)
+    commit = run("git", "rev-parse", "HEAD", cwd=repository).strip()
+    install = example("go", "sh").replace("git.example.com/you", "git.example.test").replace("COMMIT", commit)
+    run("sh", "-ec", install, cwd=project, **variables)
     assert_token(run("go", "run", ".", cwd=project, **variables, **settings))
