@@ -11,7 +11,7 @@ from tests.support.polling import wait_until
 
 from .proxy import HoldProxy
 from .scenario import PATIENCE_S
-from .workers import LEASE_S_MAX, NEEDS_ALL_LANGUAGES, Worker, for_each
+from .workers import NEEDS_ALL_LANGUAGES, Worker, for_each
 
 pytestmark = [pytest.mark.long, NEEDS_ALL_LANGUAGES]
 
@@ -79,7 +79,8 @@ def test_errors_of_a_proxy_do_not_end_a_hold_or_a_release(clients, cluster):
             worker.keeps_lock(1)
             proxy.await_stream()
             proxy.errors = {path: [FULL_NGINX, CLOUDFLARE] for path in ("/v1/hold/resume", "/v1/release")}
-            wait_until(lambda: proxy.resumed or worker.has_said_more(), "the hold to be resumed", LEASE_S_MAX)
+            proxy.reset()
+            wait_until(lambda: proxy.resumed or worker.has_said_more(), "the hold to be resumed", PATIENCE_S)
             worker.keeps_lock(1)
             worker.releases()
             assert not any(proxy.errors.values()), f"some errors were never requested: {proxy.errors}"

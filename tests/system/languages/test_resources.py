@@ -15,6 +15,7 @@ import time
 import pytest
 
 from tests.support.optional import needs
+from tests.support.polling import wait_until
 
 from .proxy import HoldProxy
 from .workers import LEASE_S_MAX, NEEDS_ALL_LANGUAGES, TTL_S, Worker, for_each
@@ -25,6 +26,8 @@ SETTLING_S = 1.0
 """The time from the grant to the outage, in which a client opens its first stream."""
 OUTAGE_S = 0.75 * TTL_S
 """An outage of this length includes the regular resume, which comes two thirds of the TTL after the grant."""
+NOTICE_S = 0.5
+"""The time for a program to end its step and print a loss that its client has reported."""
 THREADS_MAX = 100
 _numbers = itertools.count()
 
@@ -106,55 +109,64 @@ def test_holder_keeps_its_lock_while_the_first_of_two_name_servers_is_silent(cli
     for_each(clients, scenario)
 
 
+FILLER = """
+import os, sys, threading
+for _ in range(int(sys.argv[2])):
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+input("ready\\n")
+os.setuid(int(sys.argv[1]))
+input("full\\n")
+"""
+"""A program that uses up a user's threads. It starts them as root, so that it can later hand all over at once."""
+
+
 class LimitedUser:
     """A user without other processes. The limit on threads counts all threads and processes of a user, except root."""
 
-    _FILLER = """
-import os, sys, threading
-os.setuid(int(sys.argv[1]))
-for _ in range(int(sys.argv[2])):
-    threading.Thread(target=threading.Event().wait, daemon=True).start()
-print("full", flush=True)
-sys.stdin.read()
-"""
-
     def __init__(self):
-        self._id = 20_000 + (os.getpid() * 64 + next(_numbers)) % 40_000
-        switch = ["setpriv", f"--reuid={self._id}", f"--regid={self._id}", "--clear-groups"]
+        user = 20_000 + (os.getpid() * 64 + next(_numbers)) % 40_000
+        switch = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
         self.prefix = ["env", "--chdir=/", "TMPDIR=/tmp", "prlimit", f"--nproc={THREADS_MAX}", *switch]
+        command = [sys.executable, "-IS", "-c", FILLER, str(user), str(THREADS_MAX)]
+        self._filler = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        assert self._filler.stdout.readline() == b"ready\n"
+
+    def close(self):
+        with self._filler:
+            self._filler.kill()
 
     @contextlib.contextmanager
     def without_new_threads(self):
-        command = [sys.executable, "-IS", "-c", self._FILLER, str(self._id), str(THREADS_MAX)]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as filler:
-            assert filler.stdout.readline() == b"full\n"
-            probe = subprocess.run([*self.prefix, "sh", "-c", "true & wait"], capture_output=True, check=False)
-            assert probe.returncode != 0, "the limit on threads has no effect"
-            yield
+        self._filler.stdin.write(b"\n")
+        assert self._filler.stdout.readline() == b"full\n"
+        probe = subprocess.run([*self.prefix, "sh", "-c", "true & wait"], capture_output=True, check=False)
+        assert probe.returncode != 0, "the limit on threads has no effect"
+        yield
+        self.close()
 
 
 @needs(root, "prlimit", "setpriv")
 def test_holder_keeps_its_lock_through_a_moment_without_new_threads_or_processes(clients, cluster):
     def scenario(client):
-        user = LimitedUser()
-        with Worker(client, cluster, prefix=user.prefix) as worker:
+        with contextlib.closing(LimitedUser()) as user, Worker(client, cluster, prefix=user.prefix) as worker:
             assert_survives(worker, user.without_new_threads())
 
     for_each(clients, scenario)
 
 
 @needs(root, "prlimit", "setpriv")
-def test_holder_that_never_gets_new_threads_again_keeps_its_lock_or_stops_in_time(clients, cluster):
+@pytest.mark.parametrize("delay_s", [0, SETTLING_S], ids=["before the first stream", "later"])
+def test_holder_that_never_gets_new_threads_again_keeps_its_lock_or_stops_in_time(clients, cluster, delay_s):
     def scenario(client):
-        user = LimitedUser()
-        with Worker(client, cluster, prefix=user.prefix) as worker:
+        with contextlib.closing(LimitedUser()) as user, Worker(client, cluster, prefix=user.prefix) as worker:
             worker.await_grant()
-            worker.keeps_lock(SETTLING_S)
+            worker.keeps_lock(delay_s)
             with user.without_new_threads():
                 end = time.monotonic() + LEASE_S_MAX
-                while time.monotonic() < end and not worker.has_said_more():
-                    assert worker.is_held() or worker.has_said_more(), "the lock was free, while the program worked on"
+                while time.monotonic() < end and worker.is_held() and not worker.has_said_more():
                     time.sleep(0.2)
+                if not worker.is_held():
+                    wait_until(worker.has_said_more, "the program to stop, as its lock was free", NOTICE_S)
                 if worker.has_said_more():
                     assert worker.said() in ("lost", "(the end)")
 

@@ -47,14 +47,17 @@ class Client:
 def build(folder: Path) -> list[Client]:
     """Put the programs beside copies of their clients, and compile them."""
     java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xlog:disable"]
+    limited = ["env", "LIMIT_STEPS=1"]
     commands = {
         "go": ["env", "GOMAXPROCS=2", folder / "program"],
         "java": [*java, "-cp", folder, "Worker"],
         "javascript": ["node", folder / "worker.mjs"],
-        "javascript without a thread": ["env", "MAY_BLOCK=false", "node", folder / "worker.mjs"],
+        "javascript with mayBlock false": ["env", "MAY_BLOCK=false", "node", folder / "worker.mjs"],
+        "javascript with maxStepMs": [*limited, "node", folder / "worker.mjs"],
         "php": ["php", folder / "worker.php"],
-        "php without a helper": ["php", "-d", "disable_functions=proc_open", folder / "worker.php"],
+        "php without a helper": [*limited, "php", "-d", "disable_functions=proc_open", folder / "worker.php"],
         "ruby": ["ruby", folder / "worker.rb"],
+        "ruby with max_step": [*limited, "ruby", folder / "worker.rb"],
         "shell": ["sh", folder / "worker.sh"],
     }
     if only := os.environ.get("ONLY_CLIENTS"):

@@ -5,6 +5,7 @@ import { Holdfast } from './holdfast.mjs'
 const [name, ttl, step, finish] = process.argv.slice(2)
 const options = { ttlMs: ttl * 1000, waitMs: 600_000 }
 if (process.env.MAY_BLOCK === 'false') options.mayBlock = false
+if (process.env.LIMIT_STEPS) options.maxStepMs = step * 1000
 
 await new Holdfast().withLock(name, options, async (lock) => {
   console.log(`held ${lock.token}`)

@@ -3,6 +3,10 @@
 require __DIR__ . '/Holdfast.php';
 
 [, $name, $ttl, $step, $finish] = $argv;
+$options = ['ttlMs' => 1000 * $ttl, 'waitMs' => 600_000];
+if (getenv('LIMIT_STEPS')) {
+    $options['maxStepMs'] = (int) (1000 * $step);
+}
 
 (new Holdfast\Client())->withLock($name, function (Holdfast\Lock $lock) use ($step, $finish) {
     echo "held $lock->token\n";
@@ -13,5 +17,5 @@ require __DIR__ . '/Holdfast.php';
             return;
         }
     }
-}, ttlMs: 1000 * $ttl, waitMs: 600_000);
+}, ...$options);
 echo "released\n";
