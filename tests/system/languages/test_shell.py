@@ -390,3 +390,20 @@ def test_series_of_signals_does_not_cost_the_lock(cluster):
             os.killpg(program.process.pid, signal.SIGTERM)
             time.sleep(0.05)
         assert [program.said(), program.said()] == ["cleaned", "0"]
+
+
+@needs("curl", "prlimit", "setpriv", "bash", "busybox")
+@pytest.mark.parametrize("shell", ["sh", "bash", "busybox sh"])
+def test_job_and_its_daemon_are_killed_before_the_lock_is_free_if_the_client_cannot_fork(cluster, shell):
+    name = f"fork-{shell}"
+    job = "setsid sleep 60 & echo $$ $!; exec sleep 60"
+    script = f"{CLIENT.read_text()}\nholdfast_lock '{name}' --ttl 5 -- sh -c '{job}'; echo $?"
+    # The limit does not apply to root.
+    as_user = ["setpriv", "--reuid=54329", "--regid=54329", "--clear-groups"] if os.geteuid() == 0 else []
+    with Program([*as_user, *shell.split(), "-c", script], cluster, TMPDIR="/tmp") as program:
+        pids = [int(pid) for pid in program.said().split()]
+        for process in psutil.Process(program.process.pid).children(recursive=True):
+            subprocess.run([*as_user, "prlimit", "--nproc=1", f"--pid={process.pid}"], check=False)
+        await_free(cluster, name)
+        assert all(map(gone, pids))
+        assert program.said() == "143"
