@@ -259,6 +259,34 @@ assert.equal(await holdfast.lead('retried-leader', { waitMs: 5000 }, ({ token })
     run(program, cluster)
 
 
+@pytest.mark.parametrize("fault", ["response.writeHead(500).end('<html>')", "request.socket.destroy()", "{}"])
+def test_recipes_and_reads_move_on_from_a_failing_router_and_stay_with_the_next(cluster, fault):
+    program = f"""
+let failed = 0
+const server = (await import('node:http')).createServer((request, response) => {{ failed++; {fault} }})
+await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve))
+const url = `http://127.0.0.1:${{server.address().port}}, ${{process.env.HOLDFAST_HTTP_URL}},`
+const [prefix, waitMs] = [`listed${{process.pid}}/`, 600_000]
+const uses = [
+  (client) => client.once(`${{prefix}}once`, {{ everyMs: 86_400_000 }}, () => {{}}).then(({{ ran }}) => assert(ran)),
+  (client) => client.withClaim({{ names: [`${{prefix}}claim`], waitMs }}, () => {{}}),
+  (client) => client.lead(`${{prefix}}leader`, (leadership) => leadership.proclaim('value')),
+  (client) => client.offer(`${{prefix}}offer`),
+  (client) => client.gate(`${{prefix}}gate`, 1),
+  (client) => client.election(`${{prefix}}election`),
+  async (client) => {{ for await (const _ of client.watch(`${{prefix}}watch`)) break }},
+]
+await Promise.all(uses.map(async (use) => {{
+  const client = new Holdfast({{ url }})
+  await use(client)
+  await client.get(prefix)
+}}))
+assert.equal(failed, uses.length)
+server.close().closeAllConnections()
+"""
+    run(program, cluster)
+
+
 def test_recipes_in_the_readme_run(cluster):
     example = blocks(CLIENT.with_name("README.md").read_text(), "js")[-1].replace("./holdfast.mjs", str(CLIENT))
     with Program(["node", "--input-type=module", "-e", example], cluster) as running:
