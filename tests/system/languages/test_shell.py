@@ -407,3 +407,21 @@ def test_job_and_its_daemon_are_killed_before_the_lock_is_free_if_the_client_can
         await_free(cluster, name)
         assert all(map(gone, pids))
         assert program.said() == "143"
+
+
+@needs("curl", "bash", "busybox")
+@pytest.mark.parametrize("shell", ["bash", "busybox sh"])
+@pytest.mark.parametrize("cause", ["signal", "loss"])
+def test_job_cleans_up_and_its_lock_is_released_in_a_script_with_pipefail(cluster, shell, cause):
+    name = f"pipefail-{shell.split()[0]}-{cause}"
+    job = "trap 'echo cleaned; exit 7' TERM; echo ready; while :; do sleep 0.1; done"
+    call = f"holdfast_lock {name} --ttl 600 -- sh -c {shlex.quote(job)}"
+    script = f"set -euo pipefail; trap : TERM; . {CLIENT}; {call} || echo $?"
+    with Program([*shell.split(), "-c", script], cluster) as program:
+        assert program.said() == "ready"
+        if cause == "signal":
+            os.killpg(program.process.pid, signal.SIGTERM)
+        else:
+            break_lock(cluster, name)
+        assert [program.said(), program.said()] == ["cleaned", "7" if cause == "signal" else "143"]
+        assert not state(cluster, name)["held"]
