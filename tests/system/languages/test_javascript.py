@@ -18,6 +18,7 @@ from tests.support.optional import needs
 from tests.system.integration.examples import blocks
 
 from .scenario import Program, break_lock
+from .test_router_lists import another_router
 
 pytestmark = [needs("node"), pytest.mark.long]
 
@@ -452,3 +453,25 @@ const { holders } = await holdfast.withClaim(options, () => holdfast.get('whole/
 assert.ok(holders[0].remaining_ms > 500_000)
 """
     run(program, cluster)
+
+
+def test_once_whose_response_is_lost_still_runs_with_a_list_of_routers(cluster):
+    """Only the router that has used up the window can repeat its grant."""
+    program = """
+const [send, first] = [fetch, urls.split(',')[0]]
+let faults
+globalThis.fetch = async (url, request) => {
+  const response = await send(url, request)
+  if (url.startsWith(first) && faults-- > 0) throw new Error('the connection broke')
+  return response
+}
+async function ran(name, count) {
+  faults = count
+  return (await new Holdfast({ url: urls }).once(name, { everyMs: 3e10 }, () => {})).ran
+}
+assert.equal(await ran('lost once', 1), true)
+assert.equal(await ran('lost once', 1), false)
+assert.equal(await ran('lost for good', Infinity), false)
+"""
+    with another_router(cluster) as (_, url):
+        run(f"const urls = '{url},{cluster.http_url}'{program}", cluster)
