@@ -17,6 +17,7 @@ from tests.system.integration.examples import blocks
 
 from .proxy import HoldProxy
 from .scenario import PATIENCE_S, Program, await_free, break_lock, php_curl, state
+from .test_resources import mount_namespaces
 
 pytestmark = [needs("php", php_curl), pytest.mark.long]
 
@@ -252,3 +253,36 @@ def test_readme_example_prints_the_metadata_of_a_semaphore(cluster):
         ["php", "-r", f"require '{CLIENT}'; $holdfast = new Holdfast\\Client(); {example}"], cluster
     ) as running:
         assert running.said() == "report 7"
+
+
+class RetiredProxy(HoldProxy):
+    """Once ``is_retired``, it responds as an ingress whose route has been removed."""
+
+    is_retired = False
+
+    def should_cut(self, connection, data, *, is_request):
+        if self.is_retired and is_request and data:
+            connection.client.sendall(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+            return True
+        return super().should_cut(connection, data, is_request=is_request)
+
+
+@needs("unshare", "mount", mount_namespaces)
+def test_holder_follows_its_routers_name_when_the_old_address_responds_with_404(cluster, tmp_path):
+    program = f"""
+require '{CLIENT}';
+$lock = (new Holdfast\\Client())->lock('php-moved', ttlMs: 5000);
+echo "held $lock->token\\n";
+while ($lock->held()) usleep(50_000);
+"""
+    hosts = tmp_path / "hosts"
+    hosts.write_text("127.0.0.1 locks.test\n")
+    prefix = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', hosts]
+    with RetiredProxy(cluster.http_url) as old, HoldProxy(cluster.http_url) as new:
+        port = new.forward(cluster.http_url.removeprefix("http://"), "127.0.0.2", int(old.url.rpartition(":")[2]))
+        with Program([*prefix, "php", "-r", program], cluster, f"http://locks.test:{port}") as running:
+            running.token()
+            hosts.write_text("127.0.0.2 locks.test\n")
+            old.is_retired = True
+            wait_until(lambda: new.resumed or running.has_said_more(), "a resume or a loss", PATIENCE_S)
+            assert new.resumed, "the lock was lost"
