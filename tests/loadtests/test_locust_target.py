@@ -129,6 +129,12 @@ async def test_http_client_repeats_a_failed_acquire_at_the_next_router_and_stays
     assert keys[0] == keys[1] != keys[2]
 
 
+async def test_http_client_repeats_a_wait_with_the_same_key_and_body(serve):
+    (first, requests), (second, _) = await serve(PROXY_ERROR, GRANT), await serve(PROXY_ERROR)
+    await HttpClient(first, KEY, others=[Router(second, None, "")]).acquire("a", wait_s=60)
+    assert requests[0] == requests[1]
+
+
 async def test_http_clients_wait_outlasts_a_proxys_error_but_not_the_routers_own(serve):
     internal = b"500 Error", b'{"type": "urn:holdfast:error:internal", "code": "internal"}'
     client = HttpClient((await serve(PROXY_ERROR, GRANT, internal))[0], KEY)

@@ -223,7 +223,8 @@ class HttpClient:
         """Try each router at most once, except that a proxy's own error does not end a wait."""
         headers = f"Authorization: {self._bearer.header()}\r\n"
         untried = len(self._routers) - 1
-        if untried and path in ("/v1/acquire", "/v1/sessions"):
+        has_key = bool(untried) and path in ("/v1/acquire", "/v1/sessions")
+        if has_key:
             headers += f"Idempotency-Key: {secrets.token_hex(16)}\r\n"
         wait_s = fields.get("wait_ms", 0) / 1000 if fields else 0
         end_s = time.monotonic() + wait_s
@@ -246,7 +247,7 @@ class HttpClient:
                 if not untried:
                     await asyncio.sleep(RETRY_DELAY_S)
             untried = max(untried - 1, 0)
-            if fields and wait_s:
+            if fields and wait_s and not has_key:  # A router rejects a known key with a different body.
                 wait_s = max(end_s - time.monotonic(), 0)
                 fields = fields | {"wait_ms": _to_ms(wait_s)}
 
