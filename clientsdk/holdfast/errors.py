@@ -129,6 +129,9 @@ class SessionLost(HoldfastError):
 class LockTimeout(Rejected, TimeoutError):
     """The lock was not acquired within ``wait``. The caller does not hold it and has left its queue.
 
+    ``holder`` is also ``None`` if the service is down, or if the name itself has no holder, as during a lock delay or
+    when a tree lock waits for another name.
+
     Attributes:
         name: The lock name.
         wait_s: The time limit in seconds, or ``None`` if the caller had set none.
@@ -196,6 +199,22 @@ class Deadlock(Rejected):
     This is raised only with ``on_deadlock="raise"``. The caller still holds its other locks, and must release them
     before it tries again.
 
+    These rules decide which waits form a deadlock, also for the warning:
+
+    - A task also waits for the tasks that it awaits directly, with ``wait_for`` or ``gather``, or at the end of a
+      ``TaskGroup``.
+    - A wait for a shared lock or a semaphore counts only if it could not end even after all holders outside the
+      deadlock have released.
+    - A wait counts even if it has a time limit.
+    - A process under ``holdfast lock`` counts as a holder of that lock, and of the locks of the commands further out.
+
+    Three common hand-overs are recognized even without ``hand_over()``:
+
+    - A loop calls ``acquire()`` for each job that it starts, and waits for a name that it acquired for an earlier job.
+    - An earlier job of a thread pool has acquired the lock.
+    - The program holds the lock outside a ``with`` block and has read its ``id``, with which another process can
+      release it.
+
     Attributes:
         name: The name of the lock that the caller waited for.
         names: The names of the locks that the tasks or threads of the cycle waited for.
@@ -243,6 +262,13 @@ class CapacityMismatch(Rejected):
         self.asked = asked
 
 
+_QUOTA_REMEDIES = {
+    "held": "release locks that are not needed",
+    "waiters": "let fewer callers wait at once",
+    "sessions": "close sessions that are not needed",
+}
+
+
 class QuotaExceeded(Rejected):
     """A quota of the tenant or a limit of the service has been reached.
 
@@ -254,7 +280,7 @@ class QuotaExceeded(Rejected):
     """
 
     @accepts_message(
-        r"(the quota ')?(?P<which>.+?)(' is used up| may be at most)\D*(?P<limit>\d+)?", which=str, limit=int
+        r"(.*?the quota ')?(?P<which>.+?)(' is used up| may be at most)\D*(?P<limit>\d+)?", which=str, limit=int
     )
     def __init__(self, which: str, limit: int | None, shared_out: bool = False) -> None:
         used_up = f"the quota {which!r} is used up" + ("" if limit is None else f": the tenant's limit is {limit}")
@@ -266,6 +292,14 @@ class QuotaExceeded(Rejected):
         super().__init__(used_up if shared_out or limit is None else f"{which} may be at most {limit}")
         self.which = which
         self.limit = limit or 0
+
+    def __str__(self) -> str:
+        # The remedy is not in ``args``, because older SDKs rebuild the attributes from the start of that text.
+        text = super().__str__()
+        if self.which not in _QUOTA_REMEDIES or not text.startswith("the quota"):
+            return text
+        command = f"holdfast tenant set TENANT --quota {self.which}=N"
+        return f"{_QUOTA_REMEDIES[self.which]}, or ask the operator to raise the quota ('{command}'): {text}"
 
 
 class ClientClosed(Rejected):

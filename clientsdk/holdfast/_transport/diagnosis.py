@@ -18,6 +18,12 @@ from holdfast_common.protocol.stream import SDK_PORT_ADVICE
 
 SILENCE_HINT: Final = f"(does a firewall block the port?) (if this is the port for Redis clients: {SDK_PORT_ADVICE})"
 """The advice after a timeout. A Redis port does not respond to HELLO, because it waits for the end of a line."""
+_TLS_REMEDY: Final = "if the router uses TLS, the URL must start with holdfasts://; "
+
+
+def remedy_first(message: str) -> str:
+    """Move the advice to use TLS from the failures of single routers to the start of the whole message."""
+    return _TLS_REMEDY + message.replace(_TLS_REMEDY, "") if _TLS_REMEDY in message else message
 
 
 def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
@@ -25,7 +31,7 @@ def explain_handshake_failure(reason: str, tls: TrustStore | None) -> str:
     reason += " without a response (the router may be waiting for 'holdfast init' or for its nodes: see its log)"
     if tls is None:
         # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
-        return f"{reason} (if the router uses TLS, the URL must start with holdfasts://)"
+        return _TLS_REMEDY + reason
     return (
         f"{reason} (the router may require a client certificate that it trusts: {_fix(tls)}) "
         f"(if this is the port for gRPC: {SDK_PORT_ADVICE})"

@@ -12,7 +12,7 @@ import time
 import msgspec
 
 from holdfast._transport.api_keys import key_source_of
-from holdfast._transport.diagnosis import SILENCE_HINT, explain_dial_error, explain_handshake_failure
+from holdfast._transport.diagnosis import SILENCE_HINT, explain_dial_error, explain_handshake_failure, remedy_first
 from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.dns import lookup_limit_s, resolver
 from holdfast._transport.url import Address, parse_url
@@ -82,7 +82,7 @@ def fetch_status(
             else:
                 failures.append(str(result))
                 if not (untried or in_flight):
-                    raise Unavailable("; ".join(dict.fromkeys(failures))) from result
+                    raise Unavailable(remedy_first("; ".join(dict.fromkeys(failures)))) from result
 
 
 def _resolve(host: str, port: int, timeout_s: float) -> list[_Target]:

@@ -22,7 +22,7 @@ from holdfast_common.protocol._tenant_rules import (
     with_burst,
 )
 from holdfast_common.protocol.admin.requests import SetTenant
-from holdfast_common.protocol.admin.validation import normalize_pool_name, normalize_request
+from holdfast_common.protocol.admin.validation import normalize_pool_name, normalize_request, suggesting_tenant_id
 from holdfast_common.protocol.errors import InvalidArgument, NotFound
 from holdfast_common.protocol.limits import DISPLAY_BYTES_MAX
 from holdfast_common.protocol.redact import quoted
@@ -141,7 +141,8 @@ def _normalized(tenant: str = "any", **fields: Any) -> SetTenant:
 
 def _set_id(entry: Entry) -> None:
     entry.id = _normalized(entry.id).tenant
-    check_tenant_id(entry.id)
+    with suggesting_tenant_id(entry.id):
+        check_tenant_id(entry.id)
 
 
 def _plan_name(name: str, value: Any) -> str:

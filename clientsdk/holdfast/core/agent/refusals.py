@@ -15,8 +15,10 @@ from holdfast_common.protocol.process_info import ProcessInfo
 def lock_refusal_of(error: HoldfastError) -> LockRefusal:
     plain = refusal_of(error)
     details = {name: value for name, value in vars(error).items() if not name.startswith("_")}
+    # The process's SDK adds the remedy for a quota itself.
+    message = error.args[0] if isinstance(error, errors.QuotaExceeded) else plain.message
     return LockRefusal(
-        plain.code, plain.message, plain.retry_after_ms, 0, plain.quota, plain.limit, type(error).__name__, details
+        plain.code, message, plain.retry_after_ms, 0, plain.quota, plain.limit, type(error).__name__, details
     )
 
 

@@ -7,8 +7,10 @@ mistyped id therefore names the mistake, and a pasted secret reaches neither the
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from functools import cache, partial
+import unicodedata
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
 from typing import Any, Final
 
 import msgspec
@@ -16,7 +18,7 @@ import msgspec
 from holdfast_common.protocol._tenant_rules import ID_PATTERN
 from holdfast_common.protocol.changes import CreatePool, RevokeJoinToken
 from holdfast_common.protocol.errors import InvalidArgument, NotFound
-from holdfast_common.protocol.limits import POOL_NAME_CHARS_MAX, REASON_BYTES_MAX, TOKEN_MAX
+from holdfast_common.protocol.limits import POOL_NAME_CHARS_MAX, REASON_BYTES_MAX, TENANT_ID_CHARS_MAX, TOKEN_MAX
 from holdfast_common.protocol.redact import SEARCHED_CHARS_MAX, contains_api_key, quoted, without_secrets
 from holdfast_common.protocol.security.api_keys import parse_key_id
 from holdfast_common.protocol.security.join_tokens import parse_join_token_id
@@ -119,6 +121,26 @@ def normalize_pool_name(text: str) -> str:
     return name
 
 
+@contextmanager
+def suggesting_tenant_id(text: str) -> Iterator[None]:
+    """Put the valid form of an invalid tenant id before the :class:`InvalidArgument` that the block raises for it."""
+    try:
+        yield
+    except InvalidArgument as error:
+        unaccented = "".join(each for each in unicodedata.normalize("NFKD", text) if not unicodedata.combining(each))
+        valid = "-".join(re.findall("[a-z0-9]+", unaccented.lower()))[:TENANT_ID_CHARS_MAX]
+        is_valid = len(text) <= TENANT_ID_CHARS_MAX and ID_PATTERN.fullmatch(text)
+        # A secret would no longer be recognized and hidden in its new form.
+        if is_valid or not valid or quoted(text) != repr(text):
+            raise
+        raise InvalidArgument(f"use a tenant id such as {valid!r}: {error}") from None
+
+
+def _normalize_tenant_id(text: str) -> str:
+    with suggesting_tenant_id(text):
+        return _normalize_id("a tenant id", text)
+
+
 def _normalize_id(subject: str, text: str) -> str:
     cleaned = clean_input(text)
     if ID_PATTERN.fullmatch(cleaned):
@@ -143,7 +165,7 @@ def _normalize_word(text: str) -> str:
 
 _NORMALIZERS: Final[dict[str, Callable[[str], str]]] = {
     "id": clean_input,
-    "tenant": partial(_normalize_id, "a tenant id"),
+    "tenant": _normalize_tenant_id,
     "key": parse_key_id,
     "target": _normalize_target,
     "session": _normalize_word,

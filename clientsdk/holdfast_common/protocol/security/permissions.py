@@ -23,12 +23,17 @@ def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
     A name may also be a prefix that stands for all names that start with it. The empty string stands for all names.
     """
     if _RANKS[key.role] < _RANKS[needed]:
-        raise Forbidden(f"this API key has the role {key.role}, but the request needs {needed}")
+        raise wrong_role(needed, f"this API key has the role {key.role}, but the request needs {needed}")
     for name in names:
         if not name.startswith(key.prefix):
             raise Forbidden(
                 f"this API key is limited to names that start with {key.prefix!r}, got {repr(name) if name else 'all'}"
             )
+
+
+def wrong_role(needed: KeyRole, reason: str) -> Forbidden:
+    """Return the error for a key whose role is too low, with the remedy first."""
+    return Forbidden(f"use an API key with the role {needed} ('holdfast key create NAME --role {needed}'): {reason}")
 
 
 def kinds_allowed(key: Principal) -> bytes:
