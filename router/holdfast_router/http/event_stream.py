@@ -37,6 +37,10 @@ HOLD_DESCRIPTION: Final = (
     "If the grant has a `secret`, `expires_in_ms` counts from when this request was sent, and the lock outlasts the "
     "connection: release it with the secret, and resume it when the stream ends or the reason is `left`. Otherwise "
     "`expires_in_ms` counts from the arrival of the event, and closing the connection releases the lock. "
+    "The reason `left` means that this router no longer renews the lock. Either it is shutting down, or it has failed "
+    "to renew a resumable hold for at least 2 s, only 40 % of the TTL is left, and another router may be able to renew "
+    "it. The first event after a resume is `kept` or `lost`, and the new stream replaces any older stream for the same "
+    "grant at that router. "
     "With `Accept: text/event-stream; max-step=0`, the stream of a resumable hold ends after two renewals, so that a "
     "dead holder loses its lock even behind a proxy. A larger number adds that many milliseconds."
 )
@@ -112,7 +116,9 @@ def watch_path_item(
             "reports every change. Changes in quick succession may be merged into one event. Under a prefix, a lock "
             "that becomes free is reported once as free. "
             "A `coverage` event lists in `missing_groups` the shard groups that are down and not included yet. "
-            "After you reconnect, discard the state from the earlier connection. A `problem` event ends the stream.",
+            "After you reconnect, discard the state from the earlier connection. A `problem` event ends the stream. "
+            "At each router, a tenant's HTTP and gRPC watches can track one million names in total, and the router "
+            "ends a watch that exceeds this limit.",
             "tags": ["locks"],
             "parameters": [
                 {

@@ -2,7 +2,11 @@
 attempt is still running.
 
 Each router caches responses per API key. If a retried acquire reaches another router, the shard group finds the
-existing grant by the request id, which is derived from the Idempotency-Key.
+existing grant by the request id, which is derived from the Idempotency-Key. The same happens if the router has evicted
+the response, which it does with the oldest first.
+
+A response of more than about 64 KiB goes to two attempts without delay, and then to one attempt per second. The other
+attempts get ``overloaded`` with ``definite: false``.
 """
 
 from __future__ import annotations

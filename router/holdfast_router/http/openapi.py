@@ -24,7 +24,9 @@ from .problem_details import MEDIA_TYPE, ProblemDetails
 _REFERENCE = "#/components/schemas/{name}"
 _HEADERS = {
     "X-Request-Id": "The request id that you sent, or one that the router generated.",
-    "RateLimit": "The number of operations that the tenant has left, and the seconds until its allowance is refilled.",
+    "RateLimit": "The number of operations that the tenant has left, and the seconds until its allowance is refilled. "
+    "It counts the operations of the whole tenant, not requests. The number is an estimate, because a router does not "
+    "see all requests to the other routers.",
     "RateLimit-Policy": "The tenant's allowance of operations, and the length of its time window in seconds.",
     "Retry-After": "The number of seconds to wait before retrying.",
     "Idempotent-Replayed": "`true` if this is the stored response to an earlier request with the same key.",
@@ -41,8 +43,13 @@ _TAGS = {
 }
 _DESCRIPTION = """\
 Replicated, durable locks with leases and fencing tokens. Percent-encode a lock name in a path, including any slashes
-(`orders%2F7`). Many clients cannot send the names `.` and `..` in a path, so send them in a body. `expires_in_ms`
-counts from when you sent the request. Errors are `application/problem+json`; use `code` to tell them apart.\
+(`orders%2F7`), and write a space as `%20`, not `+`. Many clients cannot send the names `.` and `..` in a path, and some
+proxies decode `%2F`, so send such names in a body. Names and prefixes in a query string are percent-encoded UTF-8 too
+(`caf%C3%A9`). A POST request takes its fields in the body, never in a query string. In a body, `30000.0` is accepted as
+an integer, and `null` is treated as a missing field. The length limits for names and metadata are in UTF-8 bytes,
+although OpenAPI can express them only in characters. `expires_in_ms` counts from when you sent the request. It may
+exceed `ttl_ms` by the time that the request took, and is reduced by 1 % to allow for clock drift.
+Errors are `application/problem+json`; use `code` to tell them apart.\
 """
 
 
@@ -202,7 +209,11 @@ def _operation(endpoint: Endpoint, types: _SchemaRegistry) -> dict[str, Any]:
 
 def _description_of(endpoint: Endpoint, types: _SchemaRegistry) -> str:
     if not isinstance(endpoint.request_type, type):
-        return "The `type` field selects the request. Each request type documents which API keys may send it."
+        return (
+            "The `type` field selects the request. Each request type documents which API keys may send it. "
+            "The largest `limit` is 50 for `trace.list`, 100 for `usage.list` and `lock.contended`, 512 for "
+            "`lock.history`, and 1,000 for `usage.days`, `cluster.events`, `lock.lost` and `lock.timeouts`."
+        )
     description: str = types.schema_of(endpoint.request_type).get("description", endpoint.summary)
     return description
 
@@ -226,7 +237,8 @@ _IDEMPOTENCY_PARAM = {
 }  # fmt: skip
 _PROCESS_PARAM = {
     "name": HEADER, "in": "header", "required": False,
-    "description": "The host, process id and program that others see for the locks and sessions of this request.",
+    "description": "The host, process id and program that others see for the locks and sessions of this request. "
+    "Each field is optional, and a lock in a session has the session's description by default.",
     "schema": {"type": "string", "pattern": LIST_PATTERN, "examples": ["host=web-1,pid=4711,program=billing"]},
 }  # fmt: skip
 _IF_NONE_MATCH = {

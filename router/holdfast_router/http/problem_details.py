@@ -19,7 +19,20 @@ MEDIA_TYPE = "application/problem+json"
 
 class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An error response. ``code`` is stable, so programs should use it to tell errors apart. If ``definite`` is true,
-    the request certainly changed nothing."""
+    the request certainly changed nothing.
+
+    ``definite`` is false after ``outcome-unknown`` (504), and if the lock was lost immediately after it was granted. It
+    is false if an attempt to steal a lock timed out, because the previous holder has lost the lock anyway. It is false
+    for ``done``, for an ``offer`` or ``withdraw`` of several names, and for a ``once`` that may have used up its
+    window.
+
+    It is false if a request to steal or break a lock has an ``Idempotency-Key``, because an earlier attempt may have
+    taken the lock. The same applies to any request with that header that is rejected before its body is read. For any
+    other request that you sent several times, ``definite`` describes only the attempt that received the error.
+
+    It is also false if the request was interrupted because its API key became invalid or the router stopped, except for
+    reads and for acquires that do not steal the lock.
+    """
 
     type: Annotated[str, Meta(description=f"{TYPE_PREFIX}CODE")]
     code: str
