@@ -1,0 +1,54 @@
+"""The examples in the references of HTTP and the guarantees print what their comments say."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from holdfast.cluster import LocalCluster, Shape
+from tests.support.optional import needs
+
+pytestmark = pytest.mark.long
+
+DOCS = Path(__file__).parents[4] / "docs"
+
+
+@pytest.fixture(scope="module")
+def environment() -> Iterator[dict[str, str]]:
+    """Yield the variables of a separate cluster, because the examples use fixed lock names and leave locks held."""
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        yield {**os.environ, **cluster.environment}
+
+
+def programs(language: str, *pages: str) -> list[object]:
+    """Return each example of the pages, preceded by the first code block, which has their shared definitions."""
+    text = "".join((DOCS / page).read_text() for page in pages)
+    shared, *examples = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+    return [pytest.param(shared + example, id=str(number)) for number, example in enumerate(examples, 1)]
+
+
+def check_output(command: list[str], environment: dict[str, str]) -> None:
+    """Run a program, and compare its output with its comments. Numbers in JSON may differ, and ``…`` omits text."""
+    ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    shown = "\n".join(re.findall(r"^# → (.*)", command[-1], re.MULTILINE))
+    pattern = re.sub(r":\d+", r":\\d+", re.escape(shown)).replace("…", r'[^"\s]+')
+    assert ran.stderr == ""
+    assert shown
+    assert re.fullmatch(pattern, ran.stdout.strip()), ran.stdout
+
+
+@needs("curl")
+@pytest.mark.parametrize("program", programs("sh", "reference/http.md", "internals/http-clients.md"))
+def test_http_example_prints_its_comments(environment: dict[str, str], program: str) -> None:
+    check_output(["sh", "-c", program], environment)
+
+
+@pytest.mark.parametrize("program", programs("python", "reference/guarantees.md"))
+def test_guarantee_example_prints_its_comments(environment: dict[str, str], program: str) -> None:
+    check_output([sys.executable, "-c", program], environment)
