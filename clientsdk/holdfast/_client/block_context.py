@@ -1,4 +1,9 @@
-"""Keeps the grant of each block in the context, so that a helper which outlives the block gets no later token."""
+"""Keeps the grant of each block in the context, so that a helper which outlives the block gets no later token.
+
+Tasks, an event loop's timers and servers, ``asyncio.Runner``, ``asyncio.to_thread`` and ``copy_context().run`` pass the
+context on. So does ``Thread`` if ``sys.flags.thread_inherit_context`` is set, as in free-threaded Python 3.14. A pool's
+thread then keeps the context of the call that started it, for all later jobs.
+"""
 
 from __future__ import annotations
 
