@@ -67,6 +67,21 @@ class Telemetry:
 
     Each rate can be any number from 0 to ``math.inf``.
 
+    Below a sampled parent, spans may come in bursts of up to 100 after an idle period. Calls that take at least 100 ms
+    or end in an ``error`` have a separate allowance that is ten times as large, but their spans are not propagated to
+    the servers or the console. The SDK creates no spans for connecting, automatic renewals, watches, cached responses,
+    ``status()``, ``Session.end()`` or :mod:`holdfast.admin`. Calls that fail before the client's first connection are
+    not reported.
+
+    During the first second of a burst, several times as many acquires are timed as ``records_per_second`` says. After a
+    burst, the client may go up to 63 calls without recording a duration or starting a new trace. A ``claim_any``,
+    ``try_any`` or ``lock_all`` call has a single span, counts as one acquire and one hold, and records no durations.
+
+    With :mod:`holdfast.sync`, spans are ended and durations are recorded when a call returns, so a blocking exporter
+    cannot delay renewals. The spans and durations of lost locks and interrupted calls are queued until the next call,
+    up to a limit of 10,000. In a forked child, the client checks for providers again on first use. If the child keeps
+    its parent's meter provider, its counters continue from the parent's totals.
+
     Args:
         tracer_provider: The provider for spans. The default is the global provider, even if it is set later.
         meter_provider: The provider for metrics. The default is the global provider, even if it is set later.

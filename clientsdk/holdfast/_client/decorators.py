@@ -24,6 +24,9 @@ _innermost_lock: ContextVar[Any] = ContextVar("holdfast lock of the innermost de
 def current_token() -> int:
     """Return the fencing token of the innermost running function that a lock decorates, in asyncio or in a thread.
 
+    This also works in a task or thread that has inherited the call's context. If decorators are stacked, keep each in a
+    variable and read its ``token``.
+
     Returns:
         The ``token`` of that call's lock.
 
@@ -169,7 +172,11 @@ class _PerCall(Generic[L]):
 
 
 class LockDecorator(_PerCall[L]):
-    """A decorator that takes the lock's name from each call. Pass a function as the name to create it."""
+    """A decorator that takes the lock's name from each call. Pass a function as the name to create it.
+
+    The function receives the values of its parameters whether they were passed by position, by keyword or by default.
+    It must use the names that they have in the decorated function, unless it lists all positional parameters.
+    """
 
     def __call__(self, work: Callable[P, T]) -> Callable[P, T]:
         """Decorate a function, so that each call of it runs under the lock that its arguments select.
@@ -187,7 +194,10 @@ class LockDecorator(_PerCall[L]):
 
 
 class OnceDecorator(_PerCall[L]):
-    """A decorator that takes the job's name from each call. Pass a function to ``once`` to create it."""
+    """A decorator that takes the job's name from each call. Pass a function to ``once`` to create it.
+
+    The function receives its arguments as for a :class:`LockDecorator`.
+    """
 
     @overload
     def __call__(self, work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
