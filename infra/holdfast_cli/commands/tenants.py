@@ -12,12 +12,13 @@ from msgspec.structs import asdict
 
 from holdfast.admin import Admin
 from holdfast_cli.durations import parse_seconds
-from holdfast_cli.exits import Exit
+from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.output import Json, format_time, note, print_json, print_rows
 from holdfast_cli.tables import print_fitted
 from holdfast_common.protocol.admin.requests import KeyInfo, KeyMade, KeyUsage, TenantInfo
 from holdfast_common.protocol.errors import Conflict, HoldfastError, OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast_common.protocol.redact import quoted
+from holdfast_common.protocol.security.api_keys import parse_key_id
 from holdfast_common.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast_common.protocol.text.values import clean_input, parse_int
 
@@ -294,10 +295,52 @@ def _lifetime_ms(info: KeyInfo) -> float:
 
 @key.command()
 def revoke(key_id: KeyId) -> int:
-    """Revoke a key. Within a second, all routers reject it and close the connections that use it."""
+    """Revoke a key. Within a second, all routers reject it and close the connections that use it.
+
+    Keys that it created stay valid. The command lists those that the audit log still shows, on standard error.
+    """
     ask(lambda admin: admin.revoke_key(key_id))
     note(f"the key is revoked, so {_KEY_ENDED}")
+    revoked = parse_key_id(key_id)
+    try:
+        created = ask(lambda admin: _find_created_keys(admin, revoked))
+    except (HoldfastError, CommandError) as error:
+        command = f"holdfast audit --key-id {revoked}"
+        note(f"to find the keys that it created, run '{command}' with another admin key (the search failed: {error})")
+        return Exit.OK
+    for tenant_id, info in created:
+        note(f"still valid: key {info.id} ({quoted(info.name)}, role {info.role}) of tenant {tenant_id}")
+    if created:
+        note("the revoked key created these, directly or through other keys: if it has leaked, revoke them too")
+    found = "there may be more" if created else "no valid key that it created was found"
+    note(f"{found}: the search covers only the recent records of the audit log")
     return Exit.OK
+
+
+async def _find_created_keys(admin: Admin, creator: str) -> list[tuple[str, KeyInfo]]:
+    """Return the valid keys that a key has created or rotated in, directly or through others, with their tenants."""
+    records = [record async for record in admin.audit(action="key") if "id" in record["after"]]
+    descendants = {creator}
+    for record in reversed(records):
+        if record["actor"]["key"] in descendants:
+            descendants.add(record["after"]["id"])
+    # The record of a new tenant does not name its first key, which is therefore the one without a record.
+    recorded = {record["after"]["id"] for record in records}
+    new_tenants = {
+        record["target_tenant"]
+        async for record in admin.audit(action="tenant.create")
+        if record["actor"]["key"] in descendants
+    }
+    if descendants == {creator} and not new_tenants:
+        return []
+    now_ms = time.time() * 1000
+    return [
+        (each.id, info)
+        async for each in admin.tenants()
+        for info in each.keys
+        if info.id in descendants or (each.id in new_tenants and info.id not in recorded)
+        if info.expires_ms is None or info.expires_ms > now_ms
+    ]
 
 
 key.command()(recover)
