@@ -68,20 +68,13 @@ SELECTED_ROWS = {
 def setup_text(results: Results) -> str:
     setup, machine = results.setup, results.setup.machine
     rows = [
-        ["Holdfast", f"release {setup.version}, commit {setup.commit}, source digest {setup.source}"],
         ["processor", setup.processor],
         ["memory", f"{machine.memory_gib:g} GiB"],
         ["disk", "sync time not recorded" if setup.sync_ms is None else f"{setup.sync_ms:.2g} ms to append and sync"],
         ["software", f"{machine.system}, Python {machine.python}"],
     ]
     table = Recorded("", 2, ["part", "description"], rows).markdown()
-    others = ", ".join(f"`{name}`" for name in BENCHMARKS if name not in results.current)
-    if not others:
-        return f"{table}\n\nAll benchmarks ran with this source on this machine."
-    return (
-        f"{table}\n\nThe benchmarks ran with this source on this machine, except for {others}.\n"
-        "Each table names its commit, and its processor if that differs."
-    )
+    return f"{table}\n\nEach table names its commit, and its processor if that differs."
 
 
 def rounded(cell: str) -> str:

@@ -85,17 +85,6 @@ def test_flood_shows_its_worst_results_among_the_interfaces() -> None:
     assert pages.excerpt("floods", table).rows == [["large", "1", "1,200 (9 to 1,300)", "2"], ["large", "20", "5", "0"]]
 
 
-def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
-    results, page = (
-        Results(SETUP, dict.fromkeys(BENCHMARKS, Result("", 0, []))),
-        "<!-- results: setup -->\n<!-- end -->",
-    )
-    page = pages.page_with(page, results)
-    assert "All benchmarks ran" in page
-    del results.benchmarks["rows"]
-    assert "All benchmarks ran" not in pages.page_with(page, results)
-
-
 def test_commands_are_those_that_ran_and_include_benchmarks_without_a_result() -> None:
     text = pages.commands_text(Results(SETUP, {"rows": Result("another command", 0, [])}))
     assert "| `rows` | `another command` |" in text
@@ -155,9 +144,8 @@ def test_results_of_another_source_or_machine_keep_their_own_label(change: dict[
     results, block = Results.load(path), "<!-- results: bench -->\n<!-- end -->"
     assert pages.page_with(block, results) == pages.page_with(block, saved)
     assert results.label("compare") == other.label
-    exceptions = pages.setup_text(results).partition("except for")[2]
-    assert "`bench`" in exceptions
-    assert "`compare`" not in exceptions
+    assert "bench" not in results.current
+    assert "compare" in results.current
     assert runner.unmeasured(dict.fromkeys(("bench", "compare"), Benchmark(1, "command")), results) == ["bench"]
     assert results.continued_with(replace(other, source="third")).label("bench") == SETUP.label
 
