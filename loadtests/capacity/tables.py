@@ -157,7 +157,7 @@ def evidence_text(results: Results) -> str:
     ]
     return (
         f"**The highest load that was really run is {highest:,} operations per second**, in calls of {at_once} "
-        f"to one group,\nin turns of {turn_s(results):g} s, which do not show that it can be sustained.\n"
+        f"to one group,\nin runs of {turn_s(results):g} s, which do not show that it can be sustained.\n"
         f"With single calls it is {single:,}, and {spread:,} with {groups} groups. The model misses "
         f"the servers' CPU time\nby {_fit_errors(results)} on the loads that it was fitted to, and by {errors} on "
         f"other clusters.{''.join(failed)}"
