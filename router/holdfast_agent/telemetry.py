@@ -1,4 +1,8 @@
-"""The agent's metrics and spans (``docs/reference/agent.md``). This module requires the ``telemetry`` extra."""
+"""The agent's metrics and spans (``docs/reference/agent.md``). This module requires the ``telemetry`` extra.
+
+Counters keep their values across a reload, although OTLP reports them with a new start time. The span of an acquire
+that is waiting then ends with the outcome ``reloaded``.
+"""
 
 from __future__ import annotations
 

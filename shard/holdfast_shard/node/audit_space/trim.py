@@ -3,6 +3,10 @@
 This reads gigabytes, so it is a process of its own: a thread would compete with the node's event loop for the GIL. The
 node appends nothing meanwhile. Each file is replaced atomically, and still accounts for every sequence number that it
 had, so a crash needs no recovery. The process prints a JSON object with the fields for the node's log.
+
+The acting tenants with the fewest bytes keep all their records, as many tenants as fit into half of the room. The
+others keep their newest records, in an eighth of the room. The operator counts as one tenant. New records wait in the
+cluster until the trimming has ended.
 """
 
 from __future__ import annotations
