@@ -44,6 +44,8 @@ napoleon_use_ivar = True
 os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"  # autodoc imports holdfast.locust.HoldfastUser.
 
 INDEX = Path(__file__).with_name("README.md")
+OUTSIDE_SIDEBAR = "---\norphan: true\n---\n"
+"""The front matter of a page that the sidebar need not list."""
 
 
 def toctree(pages: Iterable[str], caption: str = "") -> str:
@@ -52,13 +54,22 @@ def toctree(pages: Iterable[str], caption: str = "") -> str:
     return "\n".join(["", "```{toctree}", *options, "", *pages, "```", ""])
 
 
+def listed_pages(text: str, folder: str) -> list[str]:
+    """Return the pages to which ``text``, from a page in ``folder``, links without an anchor."""
+    return [posixpath.normpath(f"/{folder}/{link}") for link in re.findall(r"\]\(([^)#]+)\.(?:md|rst)\)", text)]
+
+
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
-    """Add each section of the index to the sidebar. Sphinx then warns about any page that the index lacks."""
+    """Add each section of the index to the sidebar. Sphinx then warns about any page that no index lists."""
     if page == root_doc:
         source[0] += toctree(["docs/README"])
         for section in INDEX.read_text().split("\n## ")[1:]:
-            links = re.findall(r"\]\(([^)#]+)\.(?:md|rst)\)", section)
-            source[0] += toctree((posixpath.normpath(f"docs/{link}") for link in links), section.partition("\n")[0])
+            source[0] += toctree(listed_pages(section, "docs"), section.partition("\n")[0])
+    elif page == "docs/internals/README":
+        table = source[0][source[0].index("\n|") :]
+        source[0] = OUTSIDE_SIDEBAR + source[0] + toctree(listed_pages(table, "docs/internals"))
+    elif page.startswith("docs/upgrades/"):
+        source[0] = OUTSIDE_SIDEBAR + source[0]
     elif page == "docs/internals/adr/README":
         source[0] += toctree(["0*"])
 
