@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from os.path import commonprefix
 from typing import Final
 
 from msgspec.structs import asdict
@@ -65,7 +64,7 @@ class TraceArchive:
         outbox = self._reporter.outbox
         if self.is_active and outbox.admit(trace.tenant, kind, reserve):
             names = [str(span.attributes[LOCK_NAME]) for span in trace.spans if LOCK_NAME in span.attributes]
-            prefix = commonprefix(names)  # noqa: RUF071 - API keys compare names by characters
+            prefix = _common_prefix(names)
             body = encode(_stored(trace, self._router()))
             outbox.add_record(
                 Record(kind, trace.tenant, start_ns // 10**6 + trace.shift_ms, body, prefix, trace.trace_id)
@@ -84,6 +83,11 @@ class TraceArchive:
         for record in records:
             if record.kind == RecordKind.TRACE and (tenant := self._tenant_id(record.tenant)):
                 self._export(spans_of(record, tenant))
+
+
+def _common_prefix(names: list[str]) -> str:
+    first, last = min(names, default=""), max(names, default="")
+    return next((first[:at] for at, char in enumerate(first) if char != last[at]), first)
 
 
 def _has_failed(span: Span) -> bool:
