@@ -8,6 +8,7 @@ from time import monotonic
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.process_info import unpack_process
@@ -48,8 +49,9 @@ class ConnectionView(Struct, frozen=True):
     in_flight: int
     paused: bool
     """Whether the router has stopped reading from the connection."""
-    version: str = ""
-    """The version of an SDK or agent. It is empty for other clients, and if the router runs 0.8.0 or earlier."""
+    version: str | None = None
+    """The version of an SDK or agent, which is empty for other clients. Routers of 0.8.0 or earlier omit it, and a
+    :class:`ConnectionList` then has an empty one."""
 
 
 class ConnectionList(Struct, frozen=True):
@@ -57,6 +59,8 @@ class ConnectionList(Struct, frozen=True):
     total: int
     """The number of matching connections, including those beyond the limit."""
     coverage: Coverage
+    has_old_router: bool = False
+    """Whether a router that reports no versions has matching connections."""
 
 
 class _Search(Struct, frozen=True):
@@ -103,8 +107,10 @@ class ClusterConnections:
         gathered = await self._routers.peers.gather(_SEARCH, _Search(query, tenant, key, operator))
         results = gathered.responses.values()
         self._routers.charge_rows(viewer.tenant, max(each.looked_at for each in results))
-        page = _sort_and_limit([view for each in results for view in each.connections], query)
-        return ConnectionList(page, sum(each.total for each in results), self._routers.coverage(gathered, operator))
+        views = [view for each in results for view in each.connections]
+        page = [replace(view, version=view.version or "") for view in _sort_and_limit(views, query)]
+        total, coverage = sum(each.total for each in results), self._routers.coverage(gathered, operator)
+        return ConnectionList(page, total, coverage, any(view.version is None for view in views))
 
     def _search_local(self, search: _Search) -> _SearchResult:
         text, views = search.query.text.casefold(), list(self._views(search))
@@ -142,7 +148,7 @@ class ClusterConnections:
             if names := owner(caller.principal):
                 yield ConnectionView(
                     caller.address, *names, caller.protocol, str(unpack_process(caller.process) or ""), router,
-                    int(now_ms - caller.since_ms), caller.received, caller.in_flight, paused=False,
+                    int(now_ms - caller.since_ms), caller.received, caller.in_flight, paused=False, version="",
                 )  # fmt: skip
 
 
