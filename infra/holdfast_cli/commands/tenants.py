@@ -333,6 +333,10 @@ async def _find_created_keys(admin: Admin, creator: str) -> list[tuple[str, KeyI
     }
     if descendants == {creator} and not new_tenants:
         return []
+    for record in reversed(records):
+        actor = record["actor"]
+        if actor["key"] in descendants or (actor["tenant"] in new_tenants and actor["key"] not in recorded):
+            descendants.add(record["after"]["id"])
     now_ms = time.time() * 1000
     return [
         (each.id, info)

@@ -151,8 +151,10 @@ def test_revoke_lists_the_valid_keys_that_came_from_the_key(run):
 def test_revoke_of_an_operator_key_lists_the_first_keys_of_its_tenants(run):
     leaked, _ = run("key create leaked --tenant operator --role admin")
     first, _ = run("tenant create planted", key=leaked)
-    run("key create unrelated --tenant planted")
-    assert listed(run(f"key revoke {id_of(leaked)}")[1]) == {id_of(first)}
+    child, _ = run("key create child --role admin", key=first)
+    grandchild, _ = run("key create grandchild", key=child)
+    run("key create other", key=run("key create unrelated --tenant planted --role admin")[0])
+    assert listed(run(f"key revoke {id_of(leaked)}")[1]) == {id_of(first), id_of(child), id_of(grandchild)}
 
 
 def test_key_that_revokes_itself_succeeds_and_says_how_to_search(cluster, run):
