@@ -270,6 +270,9 @@ class FindPoints(Query, array_like=True, frozen=True, tag=7):
     """The shortest step. The recorder chooses a multiple of the finest step that it has for the range."""
     prefix: str = ""
     """The prefix of the contended names."""
+    all_tenants: bool = False
+    """Whether to read a page of all tenants' counts instead, in the steps of one tier. Earlier releases ignore this,
+    and read the owner's points."""
 
 
 class Gap(Struct, array_like=True, frozen=True):
@@ -297,6 +300,10 @@ class Series(Struct, array_like=True, frozen=True):
     """The end of the latest round, or 0 if the sources have stopped reporting."""
     peak_rate: float | None = None
     """The highest charge per second in the steps, or None from a recorder of 0.7.0."""
+    tenants: list[tuple[Owner, dict[str, int]]] | None = None
+    """Each active tenant's counts in the steps, or None unless the recorder has read all tenants."""
+    next_ms: int = 0
+    """The start of the next page of all tenants' counts, or 0 if this is the last."""
 
 
 class FindRates(Query, array_like=True, frozen=True, tag=8):

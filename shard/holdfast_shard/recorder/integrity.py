@@ -64,6 +64,18 @@ def read(db: sqlite3.Connection, query: str, values: Row | dict[str, Any]) -> Ge
             yield row
 
 
+def read_step(db: sqlite3.Connection, step_ms: int, at_ms: int) -> list[Row]:
+    """Return the verified points of all tenants in one step. One statement is much faster than one for each row."""
+    checksum = "SELECT crc FROM checksums WHERE writer = points.writer AND change = points.change"
+    rows = []
+    for found in db.execute(f"SELECT *, ({checksum}) FROM points WHERE step = ? AND at = ?", (step_ms, at_ms)):
+        row = found[:-1]
+        if found[-1] != zlib.crc32(encode(row)):
+            verify(db, row)
+        rows.append(row)
+    return rows
+
+
 def check_complete(db: sqlite3.Connection, condition: str, values: Row, rows: Iterable[Row]) -> None:
     """Check that each checksum that meets the condition belongs to one of the rows."""
     if set(db.execute(f"SELECT writer, change FROM checksums WHERE {condition}", values)) - {row[:2] for row in rows}:

@@ -8,6 +8,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import Final
 
+from msgspec import Struct
+from msgspec.structs import replace
+
+from holdfast_common.protocol.frames import decoder
 from holdfast_common.protocol.history import (
     Contention,
     FindOwners,
@@ -28,6 +32,7 @@ from holdfast_common.protocol.history import (
     top_contended,
 )
 from holdfast_common.protocol.limits import HISTORY_CONTENDED_MAX, SHORT_ID_CHARS
+from holdfast_common.protocol.tenants import OPERATOR
 
 from . import integrity, retention
 from .coverage import Coverage
@@ -35,6 +40,8 @@ from .retention import FINEST_MS, TIERS
 
 PAGE_BYTES: Final = 512 << 10
 PAGE_RECORDS_MAX: Final = 1000
+PAGE_POINTS: Final = 30_000
+"""The number of points after which a page of all tenants' counts ends with its current step."""
 
 _POINTS: Final = """
 WITH RECURSIVE times (at) AS (SELECT :since UNION ALL SELECT at + :step FROM times WHERE at + :step < :until)
@@ -43,16 +50,29 @@ WHERE step = :step AND points.at = times.at AND tenant = :tenant AND created = :
 """
 
 
+class _Counts(Struct, array_like=True, gc=False):
+    """The start of a :class:`Point`. Skipping the rest saves most of the time of decoding."""
+
+    counts: dict[str, int] = {}
+
+
+_decode_counts: Final = decoder(_Counts)
+
+
 def find_points(db: sqlite3.Connection, query: FindPoints, now_ms: int) -> Series:
     floors = retention.floors(db)
     since_ms = max(query.since_ms, now_ms - max(TIERS.values()))
     until_ms = min(query.until_ms, now_ms + FINEST_MS)
     complete = (step for step, kept_ms in TIERS.items() if since_ms >= max(now_ms - kept_ms, floors.get(step, 0)))
-    tier_ms = next(complete, max(TIERS))
-    step_ms = max(-(-query.step_ms // tier_ms), 1) * tier_ms
+    # All tenants have too many points to sum finer ones into a step.
+    tier_ms = next((step for step in complete if not query.all_tenants or step >= query.step_ms), max(TIERS))
+    step_ms = tier_ms if query.all_tenants else max(-(-query.step_ms // tier_ms), 1) * tier_ms
     first_ms = since_ms - since_ms % step_ms
     coverage, floor_ms = Coverage(db, first_ms, now_ms), floors.get(tier_ms, 0)
     covered = coverage.covered_ms(max(first_ms, floor_ms - floor_ms % step_ms), until_ms, step_ms)
+    gaps = coverage.gaps(since_ms, until_ms, floor_ms) if since_ms < until_ms else []
+    if query.all_tenants:
+        return _sum_tenants(db, covered, Series(step_ms, [], {}, gaps, coverage.through_ms))
     points = {at_ms: Point() for at_ms in covered}
     contended: dict[str, Contention] = {}
     end_ms = until_ms + -until_ms % step_ms
@@ -73,10 +93,31 @@ def find_points(db: sqlite3.Connection, query: FindPoints, now_ms: int) -> Serie
         step_ms,
         [Step(at_ms, covered.get(at_ms, step_ms), points[at_ms]) for at_ms in sorted(points)],
         dict(sorted(top.items(), key=lambda each: (-each[1][1], -each[1][2], each[0]))),
-        coverage.gaps(since_ms, until_ms, floor_ms) if since_ms < until_ms else [],
+        gaps,
         coverage.through_ms,
         peak_rate,
     )
+
+
+def _sum_tenants(db: sqlite3.Connection, covered: dict[int, int], empty: Series) -> Series:
+    """Return the series with a page of the covered steps, whose counts are summed by step and by tenant."""
+    tenants: defaultdict[Owner, defaultdict[str, int]] = defaultdict(lambda: defaultdict(int))
+    steps, points, next_ms = [], 0, 0
+    for at_ms in sorted(covered):
+        if points >= PAGE_POINTS:
+            next_ms = at_ms
+            break
+        total: defaultdict[str, int] = defaultdict(int)
+        rows = integrity.read_step(db, empty.step_ms, at_ms)
+        points += len(rows)
+        for _, _, _, _, tenant, created, body in rows:
+            if tenant != OPERATOR:
+                own = tenants[tenant, created]
+                for name, count in _decode_counts(body).counts.items():
+                    own[name] += count
+                    total[name] += count
+        steps.append(Step(at_ms, covered[at_ms], Point(total)))
+    return replace(empty, steps=steps, tenants=list(tenants.items()), next_ms=next_ms)
 
 
 def _peak_rate(rows: Iterable[tuple[int, Point]], tier_ms: int) -> float:
