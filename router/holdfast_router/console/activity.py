@@ -82,13 +82,13 @@ UNKNOWN_RATES: Final = Rates({}, None)
 
 class Activity:
     def __init__(self, recorders: Recorders, stats: StatsReader) -> None:
-        self._recorders = recorders
+        self.recorders = recorders
         self._stats = stats
 
     async def rates(self, caller: int, owners: list[Owner]) -> list[Rates] | None:
         """Return each tenant's operations per second in the latest round, or None if they are unknown."""
         try:
-            found = await self._recorders.query(FindRates(caller, owners), list[dict[str, float]])
+            found = await self.recorders.query(FindRates(caller, owners), list[dict[str, float]])
         except (Conflict, Overloaded, Throttled, Unavailable):
             return None
         return [Rates(_outcomes(rates), history.rate_charge(rates)) for rates in found]
@@ -114,7 +114,7 @@ class Activity:
 
     async def _series(self, scope: Scope, since_ms: int, until_ms: int, step_ms: int) -> tuple[Series, str]:
         try:
-            return await self._recorders.query(scope.find_points(since_ms, until_ms, step_ms), Series), ""
+            return await self.recorders.query(scope.find_points(since_ms, until_ms, step_ms), Series), ""
         except (Conflict, Overloaded, Throttled, Unavailable) as error:
             return _unknown(step_ms), str(error)
 

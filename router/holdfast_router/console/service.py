@@ -15,8 +15,7 @@ from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
-from starlette.exceptions import HTTPException
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import Response
 from starlette.types import ASGIApp
 
 from holdfast_common.protocol.admin import requests as admin
@@ -50,6 +49,7 @@ from .health import Health
 from .recipes import FINDERS, Recipe, jobs_response, queues_response
 from .routers import Coverage, Routers
 from .sign_in import PATH, SignIn
+from .totals import TotalsQuery, read_totals
 from .traces import ClusterTraces, TraceQuery
 from .usage_csv import download_days
 
@@ -63,6 +63,7 @@ SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
 
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+_PROXY_HEADERS: Final = (b"forwarded", b"x-forwarded-for", b"x-forwarded-proto", b"x-forwarded-prefix")
 _SECURITY_HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
@@ -207,6 +208,7 @@ class Console:
         yield "GET", f"{PATH}/usage.csv", self._get_usage_csv
         yield "GET", f"{PATH}/plans", self._get_plans
         yield "GET", f"{PATH}/tenants", self._get_tenants
+        yield "GET", f"{PATH}/totals", self._get_totals
         yield "GET", f"{PATH}/cluster", self._get_cluster
 
     # Sign-in.
@@ -367,6 +369,10 @@ class Console:
             rows.append(TenantUse(tenant, used, recent, held_quota, charged))
         return json_of(TenantsActivity(rows, page.cursor, self._routers.history_coverage(operator=True), bool(rates)))
 
+    async def _get_totals(self, request: Request) -> ASGIApp:
+        self._require_operator(request)
+        return json_of(await read_totals(self._activity.recorders, self._directory, read_query(request, TotalsQuery)))
+
     async def _get_cluster(self, request: Request) -> ASGIApp:
         """Return the cluster's status and its shape, because a node that is down cannot report its groups."""
         caller = self._require_operator(request)
@@ -395,10 +401,13 @@ def _set_cookie_header(cookie: str) -> list[tuple[bytes, bytes]]:
 
 
 async def _redirect_home(request: Request) -> ASGIApp:
-    """Redirect browsers to the console. Other clients get a 404 that points to the API documentation."""
-    if "text/html" not in request.header(b"accept"):
-        raise HTTPException(404, "there is no such path: see /docs")
-    return RedirectResponse(PATH, headers=HEADERS)
+    """Redirect to the console. The body points clients that do not follow redirects to the API documentation."""
+    location = PATH
+    if any(request.header(name) for name in _PROXY_HEADERS):
+        # A relative location keeps a path prefix that the proxy has removed.
+        location = ("." if request.scope["path"] == "/" else "..") + PATH
+    body = b'{"detail":"there is no such path: see /docs"}'
+    return Response(body, 307, {**HEADERS, "location": location}, "application/json")
 
 
 async def _serve_static(body: bytes, media: str, request: Request) -> ASGIApp:

@@ -76,9 +76,9 @@ def _stats_point(step: Step) -> StatsPoint:
         covered_ms=step.covered_ms,
         operations=counts.get(history.ADMITTED, 0),
         grants=counts.get(history.GRANTS, 0),
-        refusals=_with_prefix(counts, history.REFUSED),
+        refusals=with_prefix(counts, history.REFUSED),
         timeouts=counts.get(history.TIMEOUTS, 0),
-        losses=sum(_with_prefix(counts, history.LOST).values()),
+        losses=sum(with_prefix(counts, history.LOST).values()),
         peak=PeakUse(held, locks, waiters, sessions),
         request=_histogram(timings.get(history.REQUEST, {}), REQUEST_BOUNDS_MS),
         wait=_histogram(timings.get(history.WAIT, {}), TOTALS_BOUNDS_MS),
@@ -86,7 +86,7 @@ def _stats_point(step: Step) -> StatsPoint:
     )
 
 
-def _with_prefix(counts: dict[str, int], prefix: str) -> dict[str, int]:
+def with_prefix(counts: dict[str, int], prefix: str) -> dict[str, int]:
     return {name.removeprefix(prefix): count for name, count in counts.items() if name.startswith(prefix)}
 
 

@@ -22,11 +22,22 @@ from tests.support.polling import wait_until
 from .conftest import ODD_NAMES, Served, Visitor
 
 
-def test_root_redirects_only_browsers_to_console(served: Served) -> None:
+def test_root_redirects_browsers_to_console(served: Served) -> None:
     for path in ("/", "/console/"):
         answer = httpx.get(served.origin + path, headers={"Accept": "text/html,*/*;q=0.8"})
         assert (answer.status_code, answer.headers["location"]) == (307, "/console")
     assert httpx.get(served.origin).json()["detail"] == "there is no such path: see /docs"
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+@pytest.mark.parametrize("path", ["/", "/console/"])
+def test_any_client_is_led_to_console_also_under_a_prefix(served: Served, method: str, path: str) -> None:
+    answer = served.http.request(method, served.origin + path, follow_redirects=True)
+    assert (answer.status_code, answer.url.path) == (200, "/console")
+    answer = served.http.request(method, served.origin + path, headers={"X-Forwarded-Proto": "https"})
+    assert httpx.URL(f"https://proxy/locks{path}").join(answer.headers["location"]).path == "/locks/console"
+    assert served.http.post(served.origin + path).status_code == 405
+    assert served.http.request(method, f"{served.origin}{path}other").status_code == 404
 
 
 @pytest.mark.parametrize("path", ["/console", "/console/app.js", "/console/style.css", "/console/icon.svg"])

@@ -5,7 +5,7 @@ import { field, h } from "./dom.js";
 
 const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
 const RANGES = { "5m": ["5 minutes", 5 * MINUTE], "1h": ["hour", HOUR], "24h": ["24 hours", DAY], "7d": ["7 days", 7 * DAY] };
-const KEPT_MS = 14 * DAY;
+export const KEPT_MS = 14 * DAY;
 const GAPS_NAMED = 3;
 const CAUSES = { router: "a router did not report", node: "a node did not report", all: "no server reported", size: "the history was full" };
 

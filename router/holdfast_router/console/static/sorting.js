@@ -23,7 +23,7 @@ export function sortable(scope, caption, columns, rows, empty, { order, isSorted
     if (!by) return;
     const choose = () => {
       // The largest figures are the most interesting ones.
-      const descending = by === now.by ? !now.descending : kind === "figure";
+      const descending = by === now.by ? !now.descending : Boolean(kind?.startsWith("figure"));
       Object.assign(scope.kept, { order: { by, descending }, cursors: [] });
       announce(`Sorted by ${title}, ${descending ? "descending" : "ascending"}`);
       scope.reload();

@@ -1,16 +1,18 @@
-// The operator's Tenants page, which lists all tenants and their current activity.
+// The operator's Tenants page, which lists all tenants with their activity in a time range and at present.
 
 import { ask, query } from "./api.js";
 import { ACTIONS, bar, field, h, number, own } from "./dom.js";
 import { partial, rateUse, reasonOf, refusals, summed } from "./outcomes.js";
+import { rangeChoice } from "./range.js";
 import { createTenant, editQuotas, resumeTenant, suspendTenant } from "./tenant_forms.js";
 import { loadTenants, tenantTable } from "./tenant_table.js";
+import { NO_COUNTS, loadTotals, tenantsRange, totalsChart } from "./totals.js";
 
 function actions(scope, tenant) {
   const button = (text, label, work) =>
     h("button", { type: "button", "aria-label": `${label} ${tenant.id}`, onclick: () => work(scope, tenant) }, `${text} …`);
   const state = tenant.state === "active" ? button("Suspend", "Suspend", suspendTenant) : button("Resume", "Resume", resumeTenant);
-  return h("span", { class: "row-actions in-line" }, button("Edit quotas", "Edit quotas of", editQuotas), state);
+  return h("span", { class: "row-actions" }, button("Edit quotas", "Edit quotas of", editQuotas), state);
 }
 
 export const tenants = {
@@ -18,7 +20,11 @@ export const tenants = {
   title: "Tenants",
   about: "cluster",
   every: 4000,
-  load: (scope) => loadTenants(scope, (cursor) => ask("GET", query("tenants", { cursor }))),
+  isPending: ({ totals }) => totals.note?.status === 429,
+  async load(scope) {
+    const [found, totals] = await Promise.all([loadTenants(scope, (cursor) => ask("GET", query("tenants", { cursor }))), loadTotals(scope)]);
+    return { ...found, totals };
+  },
   view(scope, found) {
     const open = (event) => {
       event.preventDefault();
@@ -28,26 +34,31 @@ export const tenants = {
     const amount = (value, limit, counted = value) => (value === undefined ? "–" : [number(value), bar(counted, limit)]);
     const hasPools = found.tenants.some(({ tenant }) => tenant.pool);
     const hasRates = found.parts.every((part) => part.has_rates);
-    const failures = (rate) => (hasRates ? h("span", { class: rate ? "bad" : null }, number(rate)) : "–");
+    const [range, { sums }] = [tenantsRange(scope), found.totals];
+    const hasSums = Object.keys(sums?.steps ?? {}).length > 0;
+    const failures = (count, isKnown = hasRates) => (isKnown ? h("span", { class: count ? "bad" : null }, number(count)) : "–");
+    const reasons = (amounts) => refusals(amounts).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome)));
     const rows = found.tenants
       .filter(({ tenant }) => tenant.number)
       .map(({ tenant, used, held_quota, rate_quota, recent }) => {
         const { refused, timeouts } = summed(recent);
         const rate = rateUse({ rate_quota, recent });
         const [held, waiting, sessions] = used ?? [];
+        const [operations, causes, losses] = sums?.tenants.get(tenant.id) ?? NO_COUNTS;
+        const past = { operations, refusals: summed(causes).refused, losses };
         return {
           key: tenant.id,
-          values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted: rate, refused, timeouts, held, waiting, sessions },
+          values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted: rate, refused, timeouts, held, waiting, sessions, ...past },
           cells: [
-            [h("a", { href: scope.about(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
+            [h("a", { href: scope.to("overview", { tenant: tenant.id, ...range.params }) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
             tenant.display !== tenant.id && own(tenant.display),
             ...(hasPools ? [tenant.pool] : []),
             tenant.plan,
+            hasSums ? number(operations) : "–",
+            [failures(past.refusals, hasSums), reasons(causes)],
+            failures(losses, hasSums),
             amount(hasRates ? rate : undefined, tenant.quotas.rate),
-            [
-              failures(refused),
-              refusals(recent).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome))),
-            ],
+            [failures(refused), reasons(recent)],
             failures(timeouts),
             amount(held, tenant.quotas.held, held_quota),
             amount(waiting, tenant.quotas.waiters),
@@ -58,7 +69,8 @@ export const tenants = {
       });
     const columns = [
       ["Tenant", null, "id"], ["Name", null, "display"], ...(hasPools ? [["Pool", null, "pool"]] : []), ["Plan", null, "plan"],
-      ["Operations/s", "figure", "admitted"], ["Refused/s", "figure", "refused"],
+      ["Operations", "figure", "operations"], ["Refusals", "figure", "refusals"], ["Lost locks", "figure", "losses"],
+      ["Operations/s", "figure present", "admitted"], ["Refused/s", "figure", "refused"],
       ["Timeouts/s", "figure", "timeouts"], ["Locks held", "figure", "held"], ["Waiting", "figure", "waiting"],
       ["Sessions", "figure", "sessions"], ACTIONS,
     ];
@@ -70,6 +82,8 @@ export const tenants = {
         h("button", {}, "Open"),
         mayEdit && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
       ),
+      rangeChoice(scope, "tenants", range),
+      totalsChart(scope, found.totals),
       partial(found.parts.find((part) => part.coverage.missing)?.coverage, "The rates"),
       tenantTable(scope, "Tenants", columns, rows),
     ];
