@@ -6,7 +6,7 @@ import pytest
 
 from holdfast_router.console.health import Health
 
-from .browser import Browser, needs_browser
+from .browser import PHONE, Browser, needs_browser
 from .conftest import Served, Visitor
 from .test_cluster_pages import column
 
@@ -104,3 +104,23 @@ def test_cluster_page_shows_the_cpu_use_of_routers_and_marks_the_busy_one(
         browser.one("main .warn li", "Router busy is short of CPU")
         assert column(browser, "Servers", "CPU")[2:] == ["90 % / 80 %", "90 % / 95 %", f"{DASH} / {DASH}"]
         assert browser.texts("[data-title=CPU] .warn") == ["90 % / 95 %"]
+
+
+def test_cluster_table_shows_every_node_on_a_phone(served: Served, browser: Browser, visitor: Visitor) -> None:
+    visitor.sign_in(served.cluster.operator_key)
+    page = visitor.get("/console/cluster").json()
+    page["nodes"] = [page["nodes"][0] | {"node": node} for node in range(1, 6)]
+    for group in page["shape"]["groups"]:
+        group["voters"] = [1, 2, 3, 4, 5]
+    browser.sign_in(served.cluster.operator_key)
+    browser.look(PHONE)
+    with browser.answering("/console/cluster", page):
+        browser.open("keys")
+        browser.open("cluster")
+        read = """
+            const isShown = ({ left, right, width }) => width > 1 && left >= 0 && right <= arguments[1];
+            return [...document.querySelector(`table[aria-label="${arguments[0]}"]`).rows[1].cells]
+              .filter((cell) => isShown(cell.getBoundingClientRect()))
+              .map((cell) => getComputedStyle(cell, "::before").content)"""
+        labels = browser.execute_script(read, GROUPS, PHONE[0])
+        assert labels[1:6] == [f'"Node {node} "' for node in range(1, 6)]
