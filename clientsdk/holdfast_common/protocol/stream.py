@@ -545,7 +545,8 @@ class Connection(asyncio.Protocol):
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(CLOSING_S, self.abort)
-            self.transport.close()
+            if not self.transport.is_closing():  # In Python 3.11.2, a second close of a TLS transport breaks its abort.
+                self.transport.close()
 
     def abort(self, error: Exception | None = None) -> None:
         """Close immediately and discard unsent data."""

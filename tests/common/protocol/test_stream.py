@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import struct
 import tracemalloc
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -126,6 +127,15 @@ async def test_close_flushes_queued_messages_and_is_idempotent() -> None:
     client.abort()
     client.send(1, 0, 8, b"nobody hears this")
     server.close()
+
+
+async def test_transport_that_is_already_closing_is_not_closed_again() -> None:
+    connection, transport = Connection(lambda *a: None, lambda c, e: None), Mock(is_closing=lambda: True)
+    connection.connection_made(transport)
+    connection.close()
+    connection.abort()
+    transport.close.assert_not_called()
+    assert connection.closed
 
 
 async def refusing(garbage: bytes) -> tuple[list[tuple[int, int, int, bytes | None]], Exception | None]:

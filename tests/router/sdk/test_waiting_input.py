@@ -19,7 +19,7 @@ def connect_without_turn():
     """Return a caller, and the list that receives the ids of its handled requests."""
     handled = []
     caller = ClientConnection(Connection(lambda *message: handled.append(message[3]), Mock()))
-    caller.connection.connection_made(Mock())
+    caller.connection.connection_made(Mock(is_closing=lambda: False))
     caller.take_turns(OWNER)
     loop_turns().charge(OWNER, SOLE_TURN_COST)
     return caller, handled
