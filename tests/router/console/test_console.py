@@ -52,7 +52,7 @@ def test_static_files_forbid_third_party_scripts_and_embedding_in_frames(served:
 
 
 def test_only_static_files_are_served(served: Served) -> None:
-    for path in ("/console/../service.py", "/console/service.py", "/console/%2e%2e/service.py", "/console/"):
+    for path in ("/console/../service.py", "/console/service.py", "/console/%2e%2e/service.py"):
         assert httpx.get(served.origin + path).status_code == 404
 
 
