@@ -29,7 +29,7 @@ def cycle(peer: Peer) -> None:
 
 def call(peer: Peer, kind: Kind, name: str, token: int = 0, **more: int) -> int:
     promise = Promise()
-    Call(peer.core, promise, int(kind), name, token, **more)  # type: ignore[arg-type]
+    Call(peer.core, promise, int(kind), name, token, **more)
     peer.world.settle()
     return int(promise.result[0])
 

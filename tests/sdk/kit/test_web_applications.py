@@ -35,7 +35,7 @@ def web_client() -> TestClient:
 
     def synchronous(request):
         with blocking_client.lock("a", wait=60):
-            time.sleep(0.01)
+            time.sleep(0.01)  # The simulated clock must stand still while the route works.
             return Response()
 
     async def blocking(request):

@@ -142,7 +142,7 @@ def test_revoke_lists_the_valid_keys_that_came_from_the_key(run):
     run("key create brief --expires 1s", key=leaked)
     expired_at = time.monotonic() + 1.1
     run(f"key revoke {id_of(child)}", key=first)
-    time.sleep(max(expired_at - time.monotonic(), 0))
+    time.sleep(max(expired_at - time.monotonic(), 0))  # The brief key expires in real time.
     output, messages = run(f"key revoke {leaked}", key=first)
     assert (output, listed(messages)) == ("", {id_of(grandchild), id_of(rotated)})
     assert "only the recent records" in messages

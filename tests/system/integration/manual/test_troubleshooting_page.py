@@ -57,7 +57,7 @@ def assert_quoted(quote: str, error: object) -> None:
 def test_lost_locks_are_listed_with_their_reasons(cluster: LocalCluster) -> None:
     async def block_event_loop() -> None:
         async with holdfast.connect(cluster.url, cluster.api_key) as client, client.lock("jobs/7", ttl=2):
-            time.sleep(2.5)  # noqa: ASYNC251
+            time.sleep(2.5)  # noqa: ASYNC251 - the blocked loop is the subject
             await asyncio.sleep(30)
 
     with pytest.raises(holdfast.LockLost) as lost:
