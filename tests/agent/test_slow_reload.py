@@ -9,6 +9,7 @@ import pytest
 
 from holdfast_common.protocol.agent import Acquire, AgentMsg, LeaseQuery, Release, decode_held
 from holdfast_common.protocol.messages import Msg
+from holdfast_common.protocol.stream import pack
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
 from tests.system.integration.running import HOLDFAST
@@ -79,3 +80,14 @@ def test_renewal_that_is_pending_at_a_reload_gets_its_response_from_the_next_run
     gate.is_open.set()
     assert decode_held(client.answer(renewal)).token == token
     client.ask(AgentMsg.RELEASE, Release(name, token))
+
+
+def test_process_that_does_not_read_is_disconnected_so_that_the_reload_succeeds(agent):
+    name, client = secrets.token_hex(8), agent.client()
+    token, _ = client.acquire(name, TTL_MS)
+    client.stream.settimeout(1)
+    with pytest.raises(TimeoutError):  # The agent stops reading once the responses have filled the socket.
+        client.stream.sendall(pack(Msg.PING, 0, 0, b"") * 1_000_000)
+    agent.begin_reload()
+    agent.wait_until_ready()
+    assert agent.client(client.identity).look(name, token)
