@@ -136,13 +136,14 @@ def _closed_until(acquire: Call, release: Call | None, takers: list[Call], absen
         absent.ended
         for absent in absences
         if absent.agent == acquire.agent and acquire.ended <= absent.ended and absent.began <= release.ended
-        if absent.killed or (absent.exited_at and _is_taken(takers, max(acquire.began, absent.began), release.ended))
+        if absent.killed or _is_taken_before_reclaim(takers, acquire, release, absent)
     ]
     return max(met, default=-inf) + CLOSED_S
 
 
-def _is_taken(takers: list[Call], began: float, ended: float) -> bool:
-    return any(taker.began <= ended and began <= taker.ended for taker in takers)
+def _is_taken_before_reclaim(takers: list[Call], acquire: Call, release: Call, absent: Absent) -> bool:
+    began, ended = max(acquire.began, absent.began), min(release.ended, absent.ended + BACK_S)
+    return bool(absent.exited_at) and any(taker.began <= ended and began <= taker.ended for taker in takers)
 
 
 def _closed_by_agents(

@@ -70,6 +70,13 @@ def test_released_lock_may_stay_held_if_it_was_broken_during_a_restart(
     assert accepted(calls, Absent(1, 2.0, 2.5, exited_at=exited_at)) == good
 
 
+def test_break_after_the_reclaim_does_not_excuse_a_released_lock_that_stays_held() -> None:
+    held = replace(grant("1-1", 1, 0.0, 1.0), agent=1)
+    force = replace(asked("2-1", 7.0, 7.1, Outcome.OK), op=Op.FORCE, takes=True)
+    calls = [held, force, release(held, 8.0, 8.1), get(9.0, 9.1, held)]
+    assert not accepted(calls, Absent(1, 2.0, 2.5, exited_at=2.2))
+
+
 @pytest.mark.parametrize(
     ("absent", "good"),
     [(Absent(1, 2.4, 4.0, True, 2.5), True), (Absent(1, 2.4, 4.0, False, 2.5), False), (Absent(1, 2.4, 4.0), False),
