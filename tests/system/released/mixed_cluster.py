@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -61,6 +61,7 @@ class Servers:
             "HOLDFAST_API_KEY": formed["api_key"],
             "HOLDFAST_OPERATOR_KEY": formed["operator_key"],
         }
+        self.address, self.api_key = ("127.0.0.1", first), formed["api_key"]
         self.running: dict[str, subprocess.Popen[bytes]] = {}
 
     def url_of(self, router: str) -> str:
@@ -123,6 +124,11 @@ class Servers:
         """Run a command of the current release as the operator."""
         return holdfast(*arguments, environment={**os.environ, **self.environment, **settings}, timeout_s=150)
 
+    def install(self, release: Mapping[str, str], names: Iterable[str]) -> None:
+        for name in names:
+            self.replace(name, release)
+            wait_until(lambda: self.run("status").returncode == 0, f"'holdfast status' to pass after {name}", 60)
+
     def result_of(self, *arguments: str) -> Any:
         done = self.run(*arguments, "--json")
         assert done.returncode == 0, done.stderr
@@ -139,6 +145,10 @@ class Servers:
 
     def levels(self) -> set[int]:
         return {group.level for node in self.status().nodes for group in node.groups}
+
+    def snapshots(self) -> set[Path]:
+        """Return the snapshot files of the shard groups."""
+        return {file for file in self._data.glob("node-*/snapshot-*.snap") if int(file.stem.split("-")[1])}
 
     def close(self) -> None:
         processes: list[subprocess.Popen[Any]] = [*self.running.values(), *self.workers]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sys
@@ -11,8 +12,12 @@ from pathlib import Path
 
 import pytest
 
+import holdfast.sync
 from holdfast_common.protocol.levels import NEWEST
-from tests.support.polling import wait_until
+from loadtests.harness.filler import Filler
+from loadtests.harness.used import HELD, hold_locks
+from loadtests.scale.long_logs import PADDING
+from tests.support.polling import until, wait_until
 
 from .checkout import (
     FIRST_RELEASE,
@@ -24,6 +29,7 @@ from .checkout import (
     RELEASE_0_8,
     RELEASE_0_9,
     RELEASE_0_10,
+    RELEASES,
     ROOT,
     check_out,
     environment_of,
@@ -81,9 +87,7 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
             worker.check()
 
     def install(release, names):
-        for name in names:
-            servers.replace(name, release)
-            wait_until(lambda: servers.run("status").returncode == 0, f"'holdfast status' to pass after {name}", 60)
+        servers.install(release, names)
         check_callers()
 
     def reload_agents(installed):
@@ -141,6 +145,51 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
             assert servers.running["node-3"].wait(60) == 3, "the earlier release must refuse the directory"
         else:
             assert b"listening" in servers.running["node-3"].stdout.readline()
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_used_cluster_keeps_its_locks_through_an_upgrade_and_a_rollback(tmp_path, short_path):
+    """Each release takes over the other's snapshots and long logs, while the SDKs of all releases work."""
+    trees = {revision: check_out(revision, tmp_path / revision) for revision in RELEASES}
+    tree = trees[RELEASES[-1]]
+    before = environment_of(tree)
+    with closing(Servers(tmp_path, before)) as servers:
+        for name in SERVERS:
+            servers.start(name, before)
+        wait_until(servers.is_well, "the earlier release to serve", 60)
+        asyncio.run(hold_locks(servers, HELD))
+        tokens = tokens_under("orders/", servers)
+        assert len(tokens) == HELD
+        agent = Agent(servers, short_path, tree)
+        workers = [Worker(servers, release) for release in (*map(environment_of, trees.values()), TODAY)]
+        workers += [Worker(servers, release, HOLDFAST_URL=agent.url) for release in (before, TODAY)]
+
+        for release, installed, names in ((TODAY, ROOT, SERVERS), (before, tree, SERVERS[::-1])):
+            asyncio.run(fill_logs(servers))
+            servers.install(release, names)
+            agent.install(installed)
+            for worker in workers:
+                worker.check()
+            assert tokens_under("orders/", servers) == tokens
+        for worker in workers:
+            worker.end()
+
+
+async def fill_logs(servers):
+    """Make every replica take another snapshot, and then add 20,000 single calls to each group's log."""
+    earlier = servers.snapshots()
+    async with Filler(servers) as filler, asyncio.timeout(400):
+        while len({(file.parent, file.stem.split("-")[1]) for file in servers.snapshots() - earlier}) < 2 * 3:
+            await asyncio.gather(*(filler.pad(group, PADDING) for group in filler.names))
+        await until(lambda: not tokens_under("jobs/", servers), 60, interval_s=1)  # The padding has left locks.
+        await asyncio.gather(*(filler.cycle(group, 10_000) for group in filler.names))
+
+
+def tokens_under(prefix, servers):
+    with holdfast.sync.connect(servers.environment["HOLDFAST_URL"], servers.api_key) as client:
+        return {lock.name: lock.holders[0].token for lock in client.list(prefix)}
 
 
 def days_add_up(servers):
