@@ -68,6 +68,19 @@ def test_lock_reclaimed_without_leader_is_free_after_its_release(is_release_pend
     assert second.world.counts()["held"] == 0
 
 
+def test_lock_reclaimed_at_a_router_that_has_missed_an_upgrade_is_free_after_its_release() -> None:
+    first = machine_at(NEWEST)
+    token = held(first.process(), ttl_ms=TTL_MS).token
+    second, wire = restart_without_leader(first)
+    group = second.peer.core.group_of(A)
+    group.level, group.leader_announced_ms = OLDEST, second.world.now_ms
+    claim(wire, ClaimedHold(A, token, TTL_MS))
+    elect(second)
+    wire.ask(AgentMsg.RELEASE, Release(A, token))
+    second.settle()
+    assert second.world.counts()["held"] == 0
+
+
 def test_lock_handed_over_without_leader_is_free_after_a_release_by_token() -> None:
     first = machine_at(NEWEST)
     token = held(first.process(), ttl_ms=TTL_MS, renews=False).token
