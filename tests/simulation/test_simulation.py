@@ -52,6 +52,8 @@ SAVED = {
     "reclaim-before-leader-is-known": "a release frees a lock that was reclaimed before the agent knew the level",
     "node-stops-after-last-fault": "a node is restarted although its shutdown outlasts the faults",
     "reclaim-after-overlooked-loss": "a reclaimed lock has one holder although it had expired in a former agent",
+    "reclaim-at-router-with-old-level": "a release frees a reclaimed lock although the router has missed an upgrade",
+    "busy-connection-to-replaced-agent": "a process gets no lock from an agent that it has left for another",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 

@@ -170,6 +170,8 @@ class AgentPool:
         """The idle connections (lock-free), most recently used first, so that :meth:`post` finds its own at once."""
         self.agent_instance = ""
         """The id of the agent instance that knows this process's locks."""
+        self._takeovers = 0
+        """The number of times that the process has turned to another agent instance."""
         self.tenant, self.signing_key = 0, b""
         self.losses_read_ms = 0.0
         """The time up to which all loss notifications have been read."""
@@ -197,7 +199,7 @@ class AgentPool:
         ``body`` is a callable, it is called after connecting, and therefore after locks have been reclaimed from a
         restarted agent.
         """
-        until_ms = now_ms + limit_ms
+        until_ms, takeovers = now_ms + limit_ms, self._takeovers
         try:
             connection = self.idle_connections.popleft()
         except IndexError:
@@ -205,7 +207,7 @@ class AgentPool:
                 connection = await self.connect(until_ms)
             except HoldfastError as error:
                 return error
-            limit_ms = 0.0
+            limit_ms, takeovers = 0.0, self._takeovers
         if way is not None:
             way.connection, way.calm = connection, connection.calm
         elif hold is not None:
@@ -227,6 +229,9 @@ class AgentPool:
         except BaseException:
             connection.close()  # The response may still arrive, so the connection cannot be reused.
             raise
+        if takeovers != self._takeovers:  # The new agent would never learn of a lock that the previous one grants.
+            connection.close()
+            return ConnectionLost(f"another agent has taken over {self._dialer.path}")
         self.losses_read_ms = connection.used_ms = self._clock()
         self.idle_connections.appendleft(connection)
         if self.is_closed:  # Check last: another thread may have just closed the pool.
@@ -366,6 +371,7 @@ class AgentPool:
             )
             self.tenant, self.signing_key = welcome.tenant, welcome.signing_key
             if self.agent_instance and welcome.identity != self.agent_instance:
+                self._takeovers += 1
                 self.close_idle()  # The previous agent may still be running if its socket was removed.
                 await self._reclaim(connection, self.agent_instance, until_ms)
             self.agent_instance = welcome.identity
