@@ -154,3 +154,14 @@ def test_group_that_is_known_to_be_old_gets_no_settle(level: int, is_announced: 
     wire.ask(AgentMsg.RELEASE, Release(A, token))
     second.settle()
     assert Kind.SETTLE not in second.world.kinds()
+
+
+def test_router_that_announces_no_level_gets_no_settle() -> None:
+    """It is of release 0.2, and would reject the whole batch."""
+    first = machine_at(REVOKING_LEVEL)
+    token = held(first.process(), ttl_ms=TTL_MS).token
+    second, wire = restart_without_leader(first)
+    second.peer.core.group_of(A).leader_announced_ms = second.world.now_ms
+    claim(wire, ClaimedHold(A, token, TTL_MS))
+    second.settle()
+    assert Kind.SETTLE not in second.world.kinds()
