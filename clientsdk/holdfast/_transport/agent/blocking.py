@@ -59,6 +59,7 @@ class AgentConnection:
         self._last_request_id = 0
         self.has_sent = False
         self.used_ms = 0.0
+        self.takeovers = 0
         self.calm = 0
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:

@@ -212,7 +212,7 @@ class AgentStream:
 class MultiplexedConnection:
     """A :class:`holdfast.core.agent.pool.Connection` that shares its socket with the other multiplexed connections."""
 
-    __slots__ = ("_stream", "has_sent", "used_ms")
+    __slots__ = ("_stream", "has_sent", "takeovers", "used_ms")
 
     calm = None  # A quiet release requires a connection with only one request at a time.
 
@@ -220,6 +220,7 @@ class MultiplexedConnection:
         self._stream = stream
         self.has_sent = False
         self.used_ms = 0.0
+        self.takeovers = 0
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
         stream, self.has_sent = self._stream, False

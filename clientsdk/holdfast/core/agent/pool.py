@@ -63,6 +63,8 @@ class Connection(Protocol):
     """Whether the latest request was sent completely."""
     used_ms: float
     """The time at which the connection was last returned to the pool."""
+    takeovers: int
+    """The pool's count of changes to another agent when it opened the connection."""
 
     @property
     def calm(self) -> int | None:
@@ -199,7 +201,7 @@ class AgentPool:
         ``body`` is a callable, it is called after connecting, and therefore after locks have been reclaimed from a
         restarted agent.
         """
-        until_ms, takeovers = now_ms + limit_ms, self._takeovers
+        until_ms = now_ms + limit_ms
         try:
             connection = self.idle_connections.popleft()
         except IndexError:
@@ -207,7 +209,7 @@ class AgentPool:
                 connection = await self.connect(until_ms)
             except HoldfastError as error:
                 return error
-            limit_ms, takeovers = 0.0, self._takeovers
+            limit_ms = 0.0
         if way is not None:
             way.connection, way.calm = connection, connection.calm
         elif hold is not None:
@@ -229,8 +231,8 @@ class AgentPool:
         except BaseException:
             connection.close()  # The response may still arrive, so the connection cannot be reused.
             raise
-        if takeovers != self._takeovers:  # The new agent would never learn of a lock that the previous one grants.
-            connection.close()
+        if connection.takeovers != self._takeovers:
+            connection.close()  # The new agent would never learn of a lock that the previous one grants.
             return ConnectionLost(f"another agent has taken over {self._dialer.path}")
         self.losses_read_ms = connection.used_ms = self._clock()
         self.idle_connections.appendleft(connection)
@@ -374,7 +376,7 @@ class AgentPool:
                 self._takeovers += 1
                 self.close_idle()  # The previous agent may still be running if its socket was removed.
                 await self._reclaim(connection, self.agent_instance, until_ms)
-            self.agent_instance = welcome.identity
+            self.agent_instance, connection.takeovers = welcome.identity, self._takeovers
         except BaseException:
             connection.close()
             raise
