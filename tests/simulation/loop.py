@@ -110,7 +110,7 @@ class Process:
     def suspend(self, seconds: float) -> None:
         """Suspend the machine, which stops CLOCK_MONOTONIC but not CLOCK_BOOTTIME."""
         until = self.world.now + seconds
-        self._asleep_s += max(until - max(self.world.now, self.asleep_until), 0.0) * self._rate
+        self._asleep_s += max(until - max(self.world.now, self.asleep_until, self._frozen_until), 0.0) * self._rate
         self.asleep_until = max(self.asleep_until, until)
         self.pause(seconds)
 
@@ -120,8 +120,10 @@ class Process:
 
     def freeze(self, seconds: float) -> None:
         """Freeze the virtual machine on which the process runs."""
-        until = self.world.now + seconds
-        self._frozen_s += max(until - max(self.world.now, self._frozen_until), 0.0) * self._rate
+        since, until = max(self.world.now, self._frozen_until), self.world.now + seconds
+        self._frozen_s += max(until - since, 0.0) * self._rate
+        # CLOCK_MONOTONIC would run backwards if both faults stopped it.
+        self._asleep_s -= max(min(until, self.asleep_until) - since, 0.0) * self._rate
         self._frozen_until = max(self._frozen_until, until)
         self.pause(seconds)
 
