@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
@@ -63,8 +64,8 @@ class Upstream:
         self.reads_by_group = PendingByGroup()
         self.adopted_grants: set[tuple[str, int]] = set()
         """The name and token of each lock that a process has reclaimed from a previous agent."""
-        self.unsent_releases: set[tuple[str, int]] = set()
-        """The name and token of each reclaimed lock whose release still waits for its CHECK."""
+        self.unsent_releases: dict[tuple[str, int], Callable[[], None] | None] = {}
+        """The name and token of each reclaimed lock whose release waits for its CHECK, and what a shutdown calls."""
         self._releases: dict[SavedRelease, None] = {}
         self.grant_count = 0
         self.local_grant_count = 0

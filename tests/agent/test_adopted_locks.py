@@ -10,15 +10,20 @@ from holdfast.core.client import ClientCore
 from holdfast_agent.key_client import Upstream
 from holdfast_agent.saved import SavedProcess
 from holdfast_common.protocol.agent import Acquire, AgentMsg, ClaimedHold, LeaseQuery, Release
+from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, encode
+from holdfast_common.protocol.messages import Refusal
 from tests.sdk.world import World
 
 from .machine import A, Machine, after_a_crash, claim, held, reloaded
 
 
-def reclaimed(machine, ttl_ms, *, renews=True):
+def reclaimed(machine, ttl_ms, *, renews=True, lent_ms=0):
     """Return the next agent, the connection of a process that has reclaimed a lock from it, and the token."""
     token = held(machine.process(), ttl_ms=ttl_ms, renews=renews).token
+    if lent_ms:
+        Call(machine.world.peer().core, NullWaiter(), int(Kind.RENEW), A, token, ttl_ms=lent_ms)
+        machine.pass_time(100)
     machine.agent.shut_down([machine.upstream])
     machine.settle()
     machine = after_a_crash(machine)
@@ -79,4 +84,34 @@ def test_reclaimed_lock_can_be_handed_over_after_the_agent_was_idle(machine, rel
     machine.settle()
     Call(machine.world.peer().core, NullWaiter(), int(Kind.RELEASE), A, token)
     machine.pass_time(500)
+    assert not machine.world.held(1, A, token)
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+def test_end_of_a_lock_that_another_has_renewed_outlasts_an_outage_longer_than_its_ttl(machine, hands_over):
+    machine, wire, token = reclaimed(machine, 1_000, renews=False, lent_ms=3_600_000)
+    machine.world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no leader")
+    wire.ask(*((AgentMsg.HAND_OVER, [Release(A, token)]) if hands_over else (AgentMsg.RELEASE, Release(A, token))))
+    machine.pass_time(30_000)
+    machine.world.refuse = lambda group, kinds: None
+    machine.pass_time(3_000)
+    if hands_over:
+        Call(machine.world.peer().core, NullWaiter(), int(Kind.RELEASE), A, token)
+        machine.settle()
+    assert not machine.world.held(1, A, token)
+
+
+def test_release_that_a_stopping_agent_has_not_sent_frees_the_lock_through_the_next(machine):
+    token = held(machine.process(), ttl_ms=30_000).token
+    machine.world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "") if Kind.CHECK in kinds else None
+    for is_released in (False, True):
+        machine.agent.shut_down([machine.upstream])
+        machine.settle()
+        machine = after_a_crash(machine)
+        if is_released:
+            machine.world.refuse = lambda group, kinds: None
+        wire = machine.process()
+        claim(wire, ClaimedHold(A, token, 30_000, is_released=is_released))
+        wire.ask(AgentMsg.RELEASE, Release(A, token))
+        machine.settle()
     assert not machine.world.held(1, A, token)

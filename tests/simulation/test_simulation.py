@@ -54,6 +54,11 @@ SAVED = {
     "reclaim-after-overlooked-loss": "a reclaimed lock has one holder although it had expired in a former agent",
     "reclaim-at-router-with-old-level": "a release frees a reclaimed lock although the router has missed an upgrade",
     "busy-connection-to-replaced-agent": "a process gets no lock from an agent that it has left for another",
+    "frozen-while-suspended": "a loss is reported in time although its machine is both suspended and frozen",
+    "agent-stops-before-check-of-release": "a release frees a lock although its agent stops before it has sent it",
+    "hand-over-rejected-in-outage": "a reclaimed lock is handed over although an outage rejects the first attempt",
+    "outage-outlasts-ttl-of-release": "a release frees a renewed lock although an outage outlasts its TTL",
+    "hand-over-ends-before-release": "a release reaches the next agent although an earlier hand-over has finished",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 

@@ -24,6 +24,8 @@ MAX_HOLD_MS_DEFAULT: Final = 24 * 3600 * 1000
 """How long, by default, the agent keeps renewing a lock after the process's last sign that it is still using the
 lock."""
 MAX_HOLD_MS_MAX: Final = 365 * 24 * 3600 * 1000
+SHARED_RETRY_MS: Final = 120_000
+"""The least time for which the end of a hold is retried if another process may have extended its lease."""
 IDLE_LOCKS: Final = 10_000
 """The default number of released locks that the agent keeps for reuse, per API key."""
 
