@@ -115,3 +115,12 @@ def test_release_that_a_stopping_agent_has_not_sent_frees_the_lock_through_the_n
         wire.ask(AgentMsg.RELEASE, Release(A, token))
         machine.settle()
     assert not machine.world.held(1, A, token)
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+def test_forbidden_end_of_a_reclaimed_lock_delays_a_reload_for_at_most_its_ttl(machine, hands_over):
+    machine, wire, token = reclaimed(machine, 5_000, renews=False)
+    machine.world.refuse = lambda group, kinds: Refusal(Code.FORBIDDEN, "not this name")
+    wire.ask(*((AgentMsg.HAND_OVER, [Release(A, token)]) if hands_over else (AgentMsg.RELEASE, Release(A, token))))
+    machine.pass_time(6_000)
+    assert machine.upstream.can_save
