@@ -59,6 +59,7 @@ SAVED = {
     "hand-over-rejected-in-outage": "a reclaimed lock is handed over although an outage rejects the first attempt",
     "outage-outlasts-ttl-of-release": "a release frees a renewed lock although an outage outlasts its TTL",
     "hand-over-ends-before-release": "a release reaches the next agent although an earlier hand-over has finished",
+    "client-dies-with-its-cancel": "a grant may last for its TTL if its client dies before it can cancel it",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 

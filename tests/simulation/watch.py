@@ -288,7 +288,9 @@ class Watch:
         if who in self.ended:
             return self.ended[who].alive
         copies = self.left.get((name, who))
-        return copies is not None and not any(call.told for call in copies)
+        if copies is None or (not copies and self.has_died(who)):  # An SDK's CANCEL may die with its process.
+            return False
+        return not any(call.told for call in copies)
 
     def changed_nothing(self, who: str) -> None:
         """Check a response that told the caller that its request had no effect."""
