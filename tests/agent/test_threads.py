@@ -89,6 +89,22 @@ def test_lock_behaves_the_same_through_agent(client: holdfast.sync.Client, opera
         client.semaphore("pool/1", 4).acquire()
 
 
+def test_listener_that_gets_no_thread_does_not_block_background_work(shared, operator, monkeypatch):
+    async def work():
+        is_done.set()
+
+    is_done, is_lost = threading.Event(), threading.Event()
+    with holdfast.sync.connect(url_of(shared), shared.key) as client:
+        lock = client.lock("jobs/no-thread", ttl=600).acquire()
+        with monkeypatch.context() as patch:
+            patch.setattr("holdfast._sync.agent_threads.start_thread", lambda name, work: None)
+            lock.on_lost(lambda reason: is_lost.set())
+        lock.transport.enqueue(work)
+        assert is_done.wait(20)
+        operator.force_release("jobs/no-thread", now=True)
+        assert is_lost.wait(20)
+
+
 def test_unsupported_requests_go_to_router(client: holdfast.sync.Client, operator: holdfast.sync.Client) -> None:
     with client.session() as session, session.lock("jobs/2"):
         assert [info.name for info in client.list("jobs/2")] == ["jobs/2"]

@@ -31,6 +31,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast._util.greenlets import interrupts_forwarded
 from holdfast._util.interruptible import acquire_in_steps
 from holdfast._util.tables import members_of
+from holdfast.core.agent.client import BACKGROUND_RETRY_MS
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.agent.pool import Connection, Step
 from holdfast.core.call import Answer, NullWaiter
@@ -118,7 +119,10 @@ class BlockingAgentTransport(ThreadedCallbacks):
 
     def spawn(self, step: Callable[[], Step]) -> None:
         if not sys.is_finalizing() and start_thread(_THREAD_NAME, lambda: self.start(step())) is None:
-            self.enqueue(step)
+            if step == self.core.listen:  # It never returns, so no release that is queued behind it would be sent.
+                self.core.after(BACKGROUND_RETRY_MS, self.core.watch_losses)
+            else:
+                self.enqueue(step)
 
     def enqueue(self, step: Callable[[], Step]) -> None:
         self._queue.submit(lambda: self.start(step()))
