@@ -294,6 +294,9 @@ class Machine:
         self.process.spawn(self._start_after(0.0), "next agent")
         await old.stop(SUSPENDED_S)
         await asyncio.sleep(STOP_S)
+        for process in old.agent.processes.values():
+            for lock in process.held.values():  # Its CANCEL may have gone to the new agent, as after a kill.
+                self.watch.left.pop((lock.name, lock.as_claimed().metadata.decode()), None)
         await old._shut_down()
         self._replaced = None
 

@@ -60,6 +60,7 @@ SAVED = {
     "outage-outlasts-ttl-of-release": "a release frees a renewed lock although an outage outlasts its TTL",
     "hand-over-ends-before-release": "a release reaches the next agent although an earlier hand-over has finished",
     "client-dies-with-its-cancel": "a grant may last for its TTL if its client dies before it can cancel it",
+    "replaced-agent-grants-abandoned-acquire": "a late grant of a replaced agent may last for its TTL",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
