@@ -13,7 +13,7 @@ import holdfast.sync
 
 from .record_names import file_of, lines
 
-VERSIONS = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
+VERSIONS = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
 
 
 def names_of(version):

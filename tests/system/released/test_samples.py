@@ -52,7 +52,7 @@ from .samples import (
     unpack,
 )
 
-VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")
+VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
 PARAMETERS = (*VERSIONS[:-1], pytest.param(VERSIONS[-1], marks=pytest.mark.suite("test-long")))
 """The versions as parameters. CI starts the clusters of the newest on each change."""
 since_0_6 = pytest.mark.parametrize("expected", PARAMETERS[1:], indirect=True)
