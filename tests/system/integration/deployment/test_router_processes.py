@@ -119,6 +119,8 @@ def test_routers_are_one_service_with_one_page_and_die_with_their_parent(cluster
 
 
 def test_restarted_router_listens_only_when_ready_and_no_other_service_takes_its_ports(cluster, service):
+    # The parent gives up if all its children die before it has heard from them. It collects this page from them.
+    wait_until(lambda: is_open(service.ports["http"]) and service.processes_up() == {1: 1, 2: 1}, "both routers")
     cluster.kill(1)
     for pid in service.pids.values():
         os.kill(pid, signal.SIGKILL)
