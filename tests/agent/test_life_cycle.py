@@ -16,12 +16,13 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.call import Call
+from holdfast.core.client_number import UNUSED_MS
 from holdfast.core.grant import HELD, LOST
 from holdfast_common.protocol.agent import AgentMsg, Release
 from holdfast_common.protocol.frames import Kind, encode
-from tests.sdk.world import Promise, World
+from tests.sdk.world import Promise, World, name_in
 
-from .program import TICK_MS, TTL_MS, Program
+from .program import NAME, TICK_MS, TTL_MS, Program
 
 TABLE = """
 lock      kind    state     exit     kill     exec     stop          reload         crash         replace
@@ -182,3 +183,37 @@ def test_event_leaves_lock_as_the_table_says(origin, kind, state, event, expecte
 
 def test_process_never_relies_on_a_lock_that_another_client_can_free():
     assert {cell for *_, cell in cells() if cell.endswith("/held")} == {"kept/held"}
+
+
+def acquire_for_another_process(program):
+    """Start new work in the agent's group, and return whether the agent has taken a new client number for it."""
+    writes = program.upstream.core.group_of(NAME).writes
+    before = writes.client
+    agents_peer(program).lock(name_in(program.upstream.core.group_of(NAME).number, "another")).acquire()
+    program.world.settle()
+    return writes.client != before
+
+
+@pytest.mark.parametrize("origin", ["own", "adopted"])
+def test_hand_over_takes_effect_although_new_work_comes_first(origin):
+    program = Program(StoppableWorld())
+    hold = lock_in_state(program, origin, "fixed", "held")
+    program.world.outage(UNUSED_MS + 1000)
+    program.agent.sweep()
+    program.pass_time(2 * TICK_MS, is_stopped=True)
+    acquire_for_another_process(program)
+    hold.check_expiry()
+    program.pass_time(SETTLE_MS)
+    assert program.is_held(hold)
+    program.release_elsewhere(hold)
+    assert not program.is_held(hold)
+
+
+@pytest.mark.parametrize("origin", ["own", "adopted"])
+def test_agent_that_is_restored_long_after_a_deadline_takes_a_new_number(origin):
+    program = Program(StoppableWorld())
+    lock_in_state(program, origin, "fixed", "held")
+    program.world.now_ms += TTL_MS + UNUSED_MS + 1000
+    program.agent.sweep()
+    program.pass_time(2 * TICK_MS, is_stopped=True)
+    assert acquire_for_another_process(program)

@@ -10,8 +10,11 @@ from holdfast.core.call import Call
 from holdfast.core.client import ClientCore
 from holdfast.core.client_number import RENEWED_GRANTS_MAX, UNUSED_MS
 from holdfast.core.grant import State
+from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, MarkKind, Reason, Status
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
+from holdfast_common.protocol.messages import Refusal
+from tests.sdk.core.test_delegated import Delegated
 from tests.sdk.service import name_in
 from tests.sdk.world import Peer, Promise, World, held
 
@@ -34,14 +37,19 @@ def call(peer: Peer, kind: Kind, name: str, token: int = 0, **more: int) -> int:
     return int(promise.result[0])
 
 
+def twins(world: World, lease_clock) -> list[Peer]:
+    peers = [Peer(world, 0, 5000.0), Peer(world, 0, 5000.0)]
+    for peer in peers:
+        peer.core = ClientCore(peer, lease_clock, 5000.0, Random(0), lambda: world.now_ms)
+        world.peers.append(peer)
+        peer.connect()
+    return peers
+
+
 def restored(world: World, *, releases: bool = True, lease_clock_runs: bool = True) -> list[Peer]:
     """Return two clients with the same state and the same random source, 45 s after their snapshot."""
     stopped_ms = 0.0
-    peers = [Peer(world, 0, 5000.0), Peer(world, 0, 5000.0)]
-    for peer in peers:
-        peer.core = ClientCore(peer, lambda: world.now_ms - stopped_ms, 5000.0, Random(0), lambda: world.now_ms)
-        world.peers.append(peer)
-        peer.connect()
+    peers = twins(world, lambda: world.now_ms - stopped_ms)
     # Each copy repeats the start. The group takes its writes for duplicates, and so gives it the same responses.
     locks = [held(peer.lock(OTHER, renew=False)) for peer in peers]
     for lock in locks if releases else ():
@@ -77,6 +85,47 @@ def test_release_of_an_expired_lock_does_not_keep_copies_on_one_number() -> None
         peer.lock(NAME).acquire()
         world.settle()
     assert [peer.locks[1].state() for peer in peers] == [State.HELD, State.IDLE]
+
+
+def test_copy_does_not_free_a_delegated_lock_that_the_silent_original_uses() -> None:
+    world = World()
+    original, copy = twins(world, lambda: world.now_ms)
+    used, idle = (held(Delegated(peer, ttl_ms=30_000)) for peer in (original, copy))
+    used.idle()
+    idle.idle()
+    world.peers.remove(copy)
+    used.next()
+    world.pass_time(45_000, 200)
+    original.cut()
+
+    world.peers.append(copy)
+    idle.hold.check_expiry()
+    idle.hold.release(None)
+    held(copy.lock(OTHER))
+    waiter = world.peer().lock(NAME, wait_ms=60_000)
+    waiter.acquire()
+    while used.believed:
+        assert waiter.state() != State.HELD
+        world.pass_time(200, 200)
+    world.pass_time(2000)
+    assert waiter.state() == State.HELD
+
+
+def test_rejected_release_is_repeated_under_the_new_number() -> None:
+    world = World()
+    peer = world.peer()
+    lock = held(peer.lock(NAME, ttl_ms=30_000, renew=False))
+    before = number_of(peer)
+    world.drift = world.now_ms / (world.now_ms + 45_000) - 1  # The group's clock stands still.
+    world.step(45_000)
+    lock.release()
+    peer.lock(OTHER).acquire()
+    world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no leader")
+    world.pass_time(8000)
+    world.refuse = lambda group, kinds: None
+    world.pass_time(5000)
+    assert number_of(peer) != before
+    held(world.peer().lock(NAME))
 
 
 @pytest.mark.parametrize("kind", [Kind.RELEASE, Kind.RENEW, Kind.FORCE, Kind.MARK])
