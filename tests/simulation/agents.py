@@ -18,6 +18,7 @@ from holdfast._client.info import lock_info
 from holdfast._transport.base import CLOSE_TIMEOUT_S
 from holdfast._transport.url import Address
 from holdfast.core.agent.hold import QUERY_TIMEOUT_MS
+from holdfast.core.client_number import UNUSED_MS
 from holdfast.core.grant import RELEASING, Grant
 from holdfast.core.lease import _BackgroundOperation
 from holdfast.errors import (
@@ -91,6 +92,8 @@ class Machine:
         self.is_closing = False
         self._replaced: Machine | None = None
         """The state of an agent that still exists, although the current one has taken its socket."""
+        self.cancels: set[tuple[str, object, int]] = set()
+        """The agent instance, the process and the acquire's id of each CANCEL that an agent has received."""
         self.runs = 0
         self.delays = self.watch.world.stream(f"sockets of {process.name}")
         self.is_up = asyncio.Event()
@@ -126,7 +129,21 @@ class Machine:
             rng=self.watch.world.stream(f"agent {self.runs} of {process.name}"), lookup=known_by_name,
         )  # fmt: skip
         self._lose_recalls(link)
+        self._excuse_after_jumps(link)
         return link
+
+    def _excuse_after_jumps(self, link: KeyTransport) -> None:
+        """Exempt the locks that a long clock jump ends. It looks like a restore, so the agent takes a new number."""
+        core, on_jump = link.core, link.core._on_clock_jump
+
+        def jumped(jump_ms: float) -> None:
+            on_jump(jump_ms)
+            held = [lock for process in self.agent.processes.values() for lock in process.held.values()]
+            ended = {(lock.name, lock.token) for lock in held if lock.until_ms <= core.clock()}
+            for (name, _), ask in self.watch.asked.items() if jump_ms >= UNUSED_MS else ():
+                ask.runs_out |= ask.process is self.process and (name, ask.lock._hold.token) in ended
+
+        core._on_clock_jump = jumped
 
     def _lose_recalls(self, link: KeyTransport) -> None:
         """Drop some RECALL events while the connection stays open."""
@@ -296,7 +313,8 @@ class Machine:
         await asyncio.sleep(STOP_S)
         for process in old.agent.processes.values():
             for lock in process.held.values():  # Its CANCEL may have gone to the new agent, as after a kill.
-                self.watch.left.pop((lock.name, lock.as_claimed().metadata.decode()), None)
+                if not (isinstance(lock, OwnLock) and (old.agent.instance, process.key, lock.id) in self.cancels):
+                    self.watch.left.pop((lock.name, lock.as_claimed().metadata.decode()), None)
         await old._shut_down()
         self._replaced = None
 

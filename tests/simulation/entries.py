@@ -75,6 +75,10 @@ class Entries:
         self._answers: dict[tuple[int, Place], tuple[int, int]] = {}
         """The first status and token that each operation got, by tenant and place."""
         self._last_token = 0
+        self._unhardened: set[Place] = set()
+        """The operations that were applied below level 5. A resend after an upgrade only gets their response."""
+        self._acquires: dict[Place, tuple[str, str]] = {}
+        """The name and metadata of each accepted acquire."""
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
         # A resend gets its stored response even after the name, with the operation's effect, has left the group.
@@ -88,13 +92,17 @@ class Entries:
         for each in ours:
             if each.options.steal or each.kind == Kind.FORCE:
                 self._watch.taken_at[each.name] = self._world.now
+        self._note_cancels(ours)
+        self._excuse_foreign_releases(machine, ours)
         self._check_steals(machine, ours, events)
         self._note_robberies(machine, ours, events)
         if machine.level >= HARDENED_LEVEL:
             for each in ours:
                 self._watch.keys.note_operation(each)
-                if each.status == Status.OK and each not in resent_after_move:
+                if each.status == Status.OK and each not in resent_after_move and each.place not in self._unhardened:
                     self._check_effect(machine, each)
+        else:
+            self._unhardened.update(each.place for each in ours if each.status == Status.OK)
         for name in {each.name for each in ours} | {event.name for event in events}:
             if self._watch.is_in(name, self._group):
                 note_row(self._watch, machine, name)
@@ -116,6 +124,27 @@ class Entries:
             if first != answer:
                 text = f"group {self._group}, entry {index}: operation {each.place} got {first}, then {answer}"
                 self._watch.violate("an operation happens once", text)
+
+    def _note_cancels(self, operations: list[Operation]) -> None:
+        uncancelled = self._watch.uncancelled
+        for each in operations:
+            if each.kind in GRANTING and each.status in (Status.OK, Status.QUEUED):
+                key = self._acquires[each.place] = each.name, each.options.metadata.decode(errors="replace")
+                uncancelled.setdefault(key, set()).add((self._group, *each.place))
+            elif each.kind == Kind.CANCEL and each.status == Status.OK:
+                place = each.place[0], each.token
+                if place in self._acquires:
+                    uncancelled[self._acquires[place]].discard((self._group, *place))
+
+    def _excuse_foreign_releases(self, machine: LockMachine, operations: list[Operation]) -> None:
+        """Let a delegated hold expire if its agent had lost it, and has released it under a new client number."""
+        for each in operations:
+            if (each.kind, each.lease, each.status) == (Kind.RELEASE, RELEASED_BY_HOLDER, Status.MOVED):
+                row = row_of(machine, each.name)
+                hold = None if row is None else row.find_hold(each.token)
+                if isinstance(hold, DelegatedHold) and hold.lease.client.number != each.place[0]:
+                    for (name, _), ask in self._watch.asked.items():
+                        ask.runs_out |= name == each.name and hold.token <= ask.lock._hold.token <= hold.last_token
 
     def _check_steals(self, machine: LockMachine, operations: list[Operation], events: list[Event]) -> None:
         """Record the steals that took a lock from a holder, and check that no copy of them takes it from another."""

@@ -59,6 +59,8 @@ SAVED = {
     "hand-over-rejected-in-outage": "a reclaimed lock is handed over although an outage rejects the first attempt",
     "outage-outlasts-ttl-of-release": "a release frees a renewed lock although an outage outlasts its TTL",
     "hand-over-ends-before-release": "a release reaches the next agent although an earlier hand-over has finished",
+    "locks-expire-before-number-changes": "locks that a long jump of the agent's clock ends may last for their lease",
+    "release-resent-after-upgrade": "a release at level 2 is not judged by the rules of the level at its resend",
     "client-dies-with-its-cancel": "a grant may last for its TTL if its client dies before it can cancel it",
     "replaced-agent-grants-abandoned-acquire": "a late grant of a replaced agent may last for its TTL",
 }

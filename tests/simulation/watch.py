@@ -183,6 +183,8 @@ class Watch:
         """The latest acquire of each worker's step, by name and metadata."""
         self.left: dict[tuple[str, str], Sequence[Call]] = {}
         """The abandoned acquires, each with the copies whose connections the caller closed."""
+        self.uncancelled: dict[tuple[str, str], set[tuple[int, int, int]]] = {}
+        """The group, client and sequence number of each accepted ACQUIRE for which no CANCEL was applied."""
         self.ended: dict[str, Process] = {}
         """The recipe calls that have ended. Their process must release their locks unless it dies first."""
         self.on_entry: list[Callable[[LockMachine, int, int], None]] = []
@@ -288,8 +290,10 @@ class Watch:
         if who in self.ended:
             return self.ended[who].alive
         copies = self.left.get((name, who))
-        if copies is None or (not copies and self.has_died(who)):  # An SDK's CANCEL may die with its process.
+        if copies is None:
             return False
+        if not copies and self.has_died(who) and self.uncancelled.get((name, who)):
+            return False  # An SDK's CANCEL may die with its process.
         return not any(call.told for call in copies)
 
     def changed_nothing(self, who: str) -> None:
