@@ -13,14 +13,17 @@ If the process still runs, the cell also says what it has learned: ``held``, ``e
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from holdfast.core.call import Call
+from holdfast.core.client import ClientCore
 from holdfast.core.client_number import UNUSED_MS
 from holdfast.core.grant import HELD, LOST
 from holdfast_common.protocol.agent import AgentMsg, Release
 from holdfast_common.protocol.frames import Kind, encode
-from tests.sdk.world import Promise, World, name_in
+from tests.sdk.world import Peer, Promise, World, name_in
 
 from .program import NAME, TICK_MS, TTL_MS, Program
 
@@ -216,4 +219,26 @@ def test_agent_that_is_restored_long_after_a_deadline_takes_a_new_number(origin)
     program.world.now_ms += TTL_MS + UNUSED_MS + 1000
     program.agent.sweep()
     program.pass_time(2 * TICK_MS, is_stopped=True)
+    assert acquire_for_another_process(program)
+
+
+class RestorableWorld(StoppableWorld):
+    stored_ms = 0.0
+    """The time for which the clients were stored in a snapshot. Only their wall clocks show it."""
+
+    def peer(self, timeout_ms=5000.0):
+        peer = Peer(self, 0, timeout_ms)
+        rng = Random(len(self.peers))
+        peer.core = ClientCore(peer, lambda: self.now_ms, timeout_ms, rng, lambda: self.now_ms + self.stored_ms)
+        self.peers.append(peer)
+        peer.connect()
+        return peer
+
+
+def test_agent_that_sweeps_before_it_notices_its_restore_takes_a_new_number():
+    program = Program(RestorableWorld())
+    lock_in_state(program, "adopted", "fixed", "held")
+    program.world.pass_time(TTL_MS + 300, TICK_MS)
+    program.world.stored_ms = 3_600_000
+    program.agent.sweep()
     assert acquire_for_another_process(program)
