@@ -20,7 +20,7 @@ from holdfast._transport.url import Address
 from holdfast.core.agent.hold import QUERY_TIMEOUT_MS
 from holdfast.core.client_number import UNUSED_MS
 from holdfast.core.grant import RELEASING, Grant
-from holdfast.core.lease import _BackgroundOperation
+from holdfast.core.lease import GroupClient, _BackgroundOperation
 from holdfast.errors import (
     AlreadyHeld,
     CapacityMismatch,
@@ -129,21 +129,36 @@ class Machine:
             rng=self.watch.world.stream(f"agent {self.runs} of {process.name}"), lookup=known_by_name,
         )  # fmt: skip
         self._lose_recalls(link)
-        self._excuse_after_jumps(link)
+        self._notice_new_numbers(link)
         return link
 
-    def _excuse_after_jumps(self, link: KeyTransport) -> None:
-        """Exempt the locks that a long clock jump ends. It looks like a restore, so the agent takes a new number."""
-        core, on_jump = link.core, link.core._on_clock_jump
+    def _notice_new_numbers(self, link: KeyTransport) -> None:
+        core, flush = link.core, link.core.flush
 
-        def jumped(jump_ms: float) -> None:
-            on_jump(jump_ms)
-            held = [lock for process in self.agent.processes.values() for lock in process.held.values()]
-            ended = {(lock.name, lock.token) for lock in held if lock.until_ms <= core.clock()}
-            for (name, _), ask in self.watch.asked.items() if jump_ms >= UNUSED_MS else ():
-                ask.runs_out |= ask.process is self.process and (name, ask.lock._hold.token) in ended
+        def flush_and_compare() -> None:
+            old = {group: group.writes.client for group in core.groups.values() if group.writes.has_old_number}
+            flush()
+            for group, number in old.items():
+                if group.writes.client != number:
+                    self._excuse_expired(link, group)
 
-        core._on_clock_jump = jumped
+        core.flush = flush_and_compare
+
+    def _excuse_expired(self, link: KeyTransport, group: GroupClient) -> None:
+        """Exempt the expired locks that an agent leaves behind when it takes itself for a restored copy."""
+        core = link.core
+        for caller in group.writes.callers():
+            if isinstance(caller, _BackgroundOperation) and caller._kind == Kind.RELEASE:
+                self.watch.late_releases.add((caller._name, caller._token))
+        expired = {
+            (lock.name, lock.token)
+            for process in self.agent.processes.values()
+            for lock in process.held.values()
+            if lock.is_lost and lock.loss_error().reason == Reason.EXPIRED and core.group_of(lock.name) is group
+            if core.clock_jumped_at_ms > lock.last_heartbeat_ms or core.clock() >= lock.reported_until_ms + UNUSED_MS
+        }
+        for (name, _), ask in self.watch.asked.items():
+            ask.runs_out |= ask.process is self.process and (name, ask.lock._hold.token) in expired
 
     def _lose_recalls(self, link: KeyTransport) -> None:
         """Drop some RECALL events while the connection stays open."""
@@ -313,7 +328,8 @@ class Machine:
         await asyncio.sleep(STOP_S)
         for process in old.agent.processes.values():
             for lock in process.held.values():  # Its CANCEL may have gone to the new agent, as after a kill.
-                if not (isinstance(lock, OwnLock) and (old.agent.instance, process.key, lock.id) in self.cancels):
+                ids = [each for each, key in process.held_keys.items() if key == (lock.name, lock.token)]
+                if not any((old.agent.instance, process.key, each) in self.cancels for each in ids):
                     self.watch.left.pop((lock.name, lock.as_claimed().metadata.decode()), None)
         await old._shut_down()
         self._replaced = None

@@ -139,7 +139,7 @@ class Entries:
     def _excuse_foreign_releases(self, machine: LockMachine, operations: list[Operation]) -> None:
         """Let a delegated hold expire if its agent had lost it, and has released it under a new client number."""
         for each in operations:
-            if (each.kind, each.lease, each.status) == (Kind.RELEASE, RELEASED_BY_HOLDER, Status.MOVED):
+            if each.kind == Kind.RELEASE and (each.name, each.token) in self._watch.late_releases:
                 row = row_of(machine, each.name)
                 hold = None if row is None else row.find_hold(each.token)
                 if isinstance(hold, DelegatedHold) and hold.lease.client.number != each.place[0]:

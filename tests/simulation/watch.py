@@ -185,6 +185,8 @@ class Watch:
         """The abandoned acquires, each with the copies whose connections the caller closed."""
         self.uncancelled: dict[tuple[str, str], set[tuple[int, int, int]]] = {}
         """The group, client and sequence number of each accepted ACQUIRE for which no CANCEL was applied."""
+        self.late_releases: set[tuple[str, int]] = set()
+        """The name and token of each lost lock whose release was unsent when its agent took a new client number."""
         self.ended: dict[str, Process] = {}
         """The recipe calls that have ended. Their process must release their locks unless it dies first."""
         self.on_entry: list[Callable[[LockMachine, int, int], None]] = []
