@@ -75,6 +75,10 @@ class KeyTransport(AsyncTransport):
             self.flush_delay = FlushDelay(self.flush_soon, self._clock_ms)
             self.flush_soon = self.flush_delay.flush_soon
 
+    def _is_busy(self) -> bool:
+        # The core does not count a read that waits for its retry, but the release of an adopted lock begins with one.
+        return self.core.busy or bool(self.upstream.unsent_releases)
+
     @property
     def tenant(self) -> int:
         """The number of the key's tenant; 0 until a router has accepted the key."""

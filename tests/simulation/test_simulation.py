@@ -61,6 +61,8 @@ SAVED = {
     "hand-over-ends-before-release": "a release reaches the next agent although an earlier hand-over has finished",
     "locks-expire-before-number-changes": "locks that a long jump of the agent's clock ends may last for their lease",
     "release-resent-after-upgrade": "a release at level 2 is not judged by the rules of the level at its resend",
+    "agent-stops-between-hand-over-attempts": "a stopping agent still sends a hand-over that an outage has rejected",
+    "agent-stops-between-checks": "a stopping agent waits for the check that precedes the release of a lost lock",
     "client-dies-with-its-cancel": "a grant may last for its TTL if its client dies before it can cancel it",
     "replaced-agent-grants-abandoned-acquire": "a late grant of a replaced agent may last for its TTL",
 }
