@@ -87,19 +87,31 @@ async def test_waiter_that_is_rejected_in_the_queue_learns_the_limit(service, op
         except holdfast.QuotaExceeded as error:
             return error.limit == 1
 
+    async def enqueue(client):
+        lock = client.lock("wanted", wait=60)
+        task = asyncio.create_task(lock.acquire())
+        while not (task.done() or (await client.get("wanted")).waiters):
+            await asyncio.sleep(0.01)
+        return lock, task
+
     created = await operator.create_tenant("queued")
     async with holdfast.connect(service.url, created.api_key) as client, contextlib.AsyncExitStack() as stack:
         for number in range(20):
             await stack.enter_async_context(client.lock(f"lock-{number}"))
-        async with client.lock("wanted"):
-            waiting = asyncio.create_task(stack.enter_async_context(client.lock("wanted", wait=60)))
-            async with asyncio.timeout(30):
-                while not (await client.get("wanted")).waiters:
-                    await asyncio.sleep(0.01)
-                await operator.set_tenant("queued", held=1)
-                monkeypatch.setattr("holdfast.core.refusals.SHARE_PAUSES_MS", ())
-                while not all([await is_rejected(client, f"probe-{number}") for number in range(40)]):
-                    pass  # Not every group has its smaller share yet.
+        holder = client.lock("wanted")
+        await holder.acquire()
+        async with asyncio.timeout(30):
+            waiter, waiting = await enqueue(client)
+            await operator.set_tenant("queued", held=1)
+            monkeypatch.setattr("holdfast.core.refusals.SHARE_PAUSES_MS", ())
+            while not all([await is_rejected(client, f"probe-{number}") for number in range(40)]):
+                pass  # Not every group has its smaller share yet.
+            while True:  # The lock still passes to its waiter until the tenant's usage has been reported.
+                await holder.release()
+                await asyncio.wait([waiting])
+                if waiting.exception() is not None:
+                    break
+                holder, (waiter, waiting) = waiter, await enqueue(client)
         with pytest.raises(holdfast.QuotaExceeded, match="the tenant's limit is 1") as caught:
             await waiting
         assert caught.value.limit == 1
