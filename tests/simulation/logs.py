@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from holdfast.core.late_loss import PREEMPTION_REASONS
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import (
     EventKind,
@@ -35,6 +36,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
+from holdfast_shard.machine.handlers.release import _AWAITING_RENEWER
 from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, SEEN_BY_RETRY, DelegatedHold, Hold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
@@ -399,7 +401,11 @@ class Logs:
         tokens = [hold.token for hold in lock.holders]
         for hold in lock.holders:
             is_delegated = isinstance(hold, DelegatedHold)
-            if (name, hold.token) in self._watch.released and not is_delegated:  # else its client has gone on to others
+            is_taken = hold.revocation is not None and hold.revocation.reason in PREEMPTION_REASONS
+            # The client of a delegated hold has gone on to other tokens. The next agent cannot take over a lock that
+            # was stolen or broken before its reclaim.
+            may_remain = is_delegated or (hold.renewer == _AWAITING_RENEWER and is_taken)
+            if (name, hold.token) in self._watch.released and not may_remain:
                 self._violate("what was released stays released", f"{name}: token {hold.token}")
             if (name, who_of(hold)) in self._watch.never:
                 self._violate("what is rejected never happens", f"{name} is held by {who_of(hold)}")

@@ -63,6 +63,7 @@ SAVED = {
     "release-resent-after-upgrade": "a release at level 2 is not judged by the rules of the level at its resend",
     "agent-stops-between-hand-over-attempts": "a stopping agent still sends a hand-over that an outage has rejected",
     "agent-stops-between-checks": "a stopping agent waits for the check that precedes the release of a lost lock",
+    "stolen-before-reclaim": "a lock that was stolen before its reclaim may stay busy after its release",
     "client-dies-with-its-cancel": "a grant may last for its TTL if its client dies before it can cancel it",
     "replaced-agent-grants-abandoned-acquire": "a late grant of a replaced agent may last for its TTL",
 }
