@@ -156,7 +156,7 @@ def evidence_text(results: Results) -> str:
         f" **The run of `{name}` failed a check.**" for name in (STEADY, CHECK) if results.benchmarks[name].exit_code
     ]
     return (
-        f"**The highest load that was really run is {highest:,} operations per second**, in calls of {at_once} "
+        f"**The model's highest measured load is {highest:,} operations per second**, in calls of {at_once} "
         f"to one group,\nin runs of {turn_s(results):g} s, which do not show that it can be sustained.\n"
         f"With single calls it is {single:,}, and {spread:,} with {groups} groups. The model misses "
         f"the servers' CPU time\nby {_fit_errors(results)} on the loads that it was fitted to, and by {errors} on "
