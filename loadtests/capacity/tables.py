@@ -17,7 +17,7 @@ from .model import REPLICAS, Clients, Prices
 FLEET, AGENT = "fleet-load", "saturation"
 """The benchmarks that measure what caches and agents serve."""
 MILLION = 1e6
-RATES, ONE_POOL_RATES = (MILLION, 3e6), (1e5, 2.5e5)
+RATES, ONE_POOL_RATES = (MILLION, 3e6), (2e5, 5e5)
 ONE_POOL, POOLS = Plan(pools_max=1, growth=1), Plan(growth=1)
 LAYOUT_COLUMNS = (
     "operations/s", "machines", "nodes per machine", "routers per machine", "pools", "`--groups` per pool",

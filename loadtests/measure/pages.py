@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from holdfast_cli.output import pluralize
 from loadtests.capacity import tables as capacity
 from loadtests.capacity.fitting import CHECK, LINKS, STEADY
 from loadtests.capacity.layouts import Planner
@@ -129,7 +130,8 @@ def answers_text(results: Results) -> str:
         f"- **The capacity model** was fitted to loads of up to {highest:,} operations a second on two cores, "
         f"in calls of {at_once} to one group, in turns of {capacity.turn_s(results):g} s.\n"
         "  [Extrapolated](docs/operations/capacity.md#a-million-operations-a-second) from such turns, a million a "
-        f"second take {clusters * layout.machines} machines with {planner.plan.cores} cores in {clusters} clusters,\n"
+        f"second take {clusters * layout.machines} machines with {planner.plan.cores} cores "
+        f"in {pluralize(clusters, 'cluster')},\n"
         f"  or {batched_clusters * batched.machines} machines with agents and many tenants."
     )
 
