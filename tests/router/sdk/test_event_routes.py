@@ -13,7 +13,7 @@ from holdfast_common.protocol.stream import Connection
 from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_router.dispatch.records import PendingBatch
 from holdfast_router.sdk.connection import ClientConnection
-from holdfast_router.sdk.routes import Routes
+from holdfast_router.sdk.routes import PRUNE_EVERY_S, Routes
 
 GROUP, TENANT, CLIENT = 1, 7, 3
 ANSWERS = encode(Answers(bytes([Status.OK]), [1], [0], {}))
@@ -61,3 +61,51 @@ async def test_only_a_registered_client_gets_a_route(status: Status, count: int)
     routes.update(GROUP, PendingBatch(None, 1, Msg.OPS, b"", 0.0, CLIENT), caller(wire), answers)
     routes.send_events(GROUP, EVENTS)
     assert bool(wire.sent) == (status == Status.OK)
+
+
+class Traffic:
+    """One connection on which clients get responses at given times. Notices of missed events are sent on demand."""
+
+    def __init__(self) -> None:
+        self.wire, self.timers, self.noticed = Wire(), [], []
+        self.caller = caller(self.wire)
+        self.routes = Routes(lambda _, groups: self.noticed.extend(groups), lambda _, call: self.timers.append(call))
+
+    def respond(self, group: int, client: int, at: float) -> None:
+        batch = PendingBatch(self.caller, 1, Msg.OPS, b"", 0.0, client, arrived=at)
+        self.routes.update(group, batch, self.caller, ANSWERS)
+
+    def reaches(self, group: int, client: int) -> bool:
+        self.wire.sent.clear()
+        self.routes.send_events(group, [Event(TENANT, client, EventKind.GRANTED, 1, 1, "a", 2, 0, 1, 0)])
+        return bool(self.wire.sent)
+
+    def notices(self) -> set[int]:
+        self.noticed.clear()
+        while self.timers:
+            self.timers.pop()()
+        return set(self.noticed)
+
+
+def test_routes_of_replaced_client_numbers_do_not_accumulate() -> None:
+    traffic, pause_s, numbers = Traffic(), 31.0, range(1, 1000)
+    traffic.respond(GROUP + 1, CLIENT, 0.0)
+    for number in numbers:
+        traffic.respond(GROUP, number, number * pause_s)
+        assert traffic.reaches(GROUP, number)
+    assert sum(traffic.reaches(GROUP, number) for number in numbers) <= PRUNE_EVERY_S / pause_s + 1
+    assert traffic.reaches(GROUP + 1, CLIENT), "a group's only number keeps its route, however old it is"
+    assert traffic.notices() == {GROUP}
+
+
+def test_clients_that_share_a_connection_are_notified_of_an_eviction_and_restore_their_routes() -> None:
+    traffic, numbers = Traffic(), range(1, 100)
+    for number in numbers:
+        traffic.respond(GROUP, number, 0.0)
+    assert traffic.notices() == set()
+    traffic.respond(GROUP, 100, PRUNE_EVERY_S)
+    assert traffic.notices() == {GROUP}
+    for number in numbers:
+        traffic.respond(GROUP, number, PRUNE_EVERY_S + 1)
+    assert all(traffic.reaches(GROUP, number) for number in (*numbers, 100))
+    assert traffic.notices() == set()
