@@ -107,6 +107,17 @@ def test_waiter_gets_the_lock_after_the_connection_from_router_to_leader_is_rese
     assert scene.passes_on()
 
 
+@seeds
+def test_waiter_gets_the_lock_if_its_query_after_a_reconnect_shares_a_batch_with_another_read(scene: Scene) -> None:
+    scene.run.routers[1].kill()
+    scene.world.run(scene.world.now + 0.5)
+    scene.processes[1].spawn(scene.clients[1].get("other"), "get")
+    scene.run.routers[1].start()
+    scene.world.run(scene.world.now + 5)
+    scene.free()
+    assert scene.passes_on()
+
+
 @pytest.mark.long
 @seeds
 def test_waiter_with_the_oldest_sdk_version_gets_the_lock_after_a_connection_reset(

@@ -63,6 +63,14 @@ async def test_only_a_registered_client_gets_a_route(status: Status, count: int)
     assert bool(wire.sent) == (status == Status.OK)
 
 
+async def test_unregistered_client_gets_no_route_from_a_batch_that_begins_with_a_public_read() -> None:
+    routes, wire = Routes(lambda caller, groups: None, asyncio.get_running_loop().call_later), Wire()
+    answers = encode(Answers(bytes([Status.OK, Status.UNREGISTERED]), [0, 0], [0, 0], {}))
+    routes.update(GROUP, PendingBatch(None, 1, Msg.READ, b"", 0.0, CLIENT), caller(wire), answers)
+    routes.send_events(GROUP, EVENTS)
+    assert not wire.sent
+
+
 class Traffic:
     """One connection on which clients get responses at given times. Notices of missed events are sent on demand."""
 
