@@ -7,6 +7,7 @@ import contextlib
 import copy
 from collections import deque
 from dataclasses import replace
+from inspect import isfunction
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -129,7 +130,8 @@ class Machine:
             rng=self.watch.world.stream(f"agent {self.runs} of {process.name}"), lookup=known_by_name,
         )  # fmt: skip
         self._lose_recalls(link)
-        self._notice_new_numbers(link)
+        if isfunction(type(link.core).flush):  # A compiled core cannot be patched, so it runs without this exemption.
+            self._notice_new_numbers(link)
         return link
 
     def _notice_new_numbers(self, link: KeyTransport) -> None:
