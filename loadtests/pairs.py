@@ -11,11 +11,7 @@ fast, so each round restarts all of them and counts as one sample.
 side only. docs/reference/benchmark-methods.md describes the method.
 
 One small cost of telemetry is not included: a node's first export starts a thread, which makes its later system calls
-slightly slower in the C library. Routers report usage at fixed intervals of wall-clock time, and a side runs for only
-half of that time, so a comparison with ``--level 3`` counts these reports twice.
-
-Release 0.1.0 is not compiled during installation. Pass its three source folders, after running the modules
-``holdfast_shard.compiling`` and ``holdfast_router.compiling`` with them as PYTHONPATH.
+slightly slower in the C library.
 """
 
 from __future__ import annotations
@@ -23,9 +19,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import importlib.util
 import itertools
-import json
 import math
 import os
 import signal
@@ -43,6 +37,7 @@ from holdfast.address import parse_url  # type: ignore[import-not-found]  # the 
 
 import holdfast
 from holdfast.cluster import LocalCluster, fetch_status
+from holdfast_common.protocol.limits import TRACE_BURST_S, TRACES_PER_SECOND
 from loadtests.harness.cpu import cpu_s, with_children
 from loadtests.harness.spread import INTERVAL_SAMPLES_MIN, interval
 from loadtests.harness.tables import numbers, show, table_of
@@ -75,8 +70,6 @@ class Side(msgspec.Struct):
     """Whether the SDK, the router and the nodes export telemetry."""
     children: float | None = None
     """The SDK's ``children_per_second``, or None for its default."""
-    level: int = 0
-    """The cluster's level, or 0 for the newest level of the build."""
     turn_s: float = TURN_S
     metrics_every_s: float = NEVER_S
     export_s: float = 0.0
@@ -90,7 +83,7 @@ class Turn(msgspec.Struct):
     acquires_s: list[float]
 
 
-# The following code runs in the process of a build. It uses only what the first release offers.
+# The following code runs in the process of a build. It uses only what the last release also offers.
 
 
 class Cluster(LocalCluster):
@@ -99,21 +92,13 @@ class Cluster(LocalCluster):
         self._side = side
 
     def node_arguments(self, number: int) -> list[str]:
-        """Keep the leaders in place in builds that have a controller, so that both builds keep the same layout."""
-        return ["--keep-leaders"] if importlib.util.find_spec("holdfast_shard.node.controller") else []
+        """Keep the leaders in place, so that both builds keep the same layout."""
+        return ["--keep-leaders"]
 
     def router_arguments(self) -> list[str]:
         if not self._side.telemetry:
             return []
-        from holdfast.protocol.limits import TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
-
         return ["--trace-rate", str(TRACES_PER_SECOND // SIDES)]
-
-    def _form(self) -> Any:
-        known, level = super()._form(), self._side.level
-        for path in self.directory.rglob("formation.json") if level else ():
-            path.write_text(json.dumps(json.loads(path.read_text()) | {"first_level": level, "requires": level}))
-        return known
 
 
 class Program:
@@ -150,8 +135,6 @@ class Program:
 
     async def _use_up_burst(self, client: holdfast.Client) -> None:
         """Use up the trace burst. After a pause, SDKs and routers trace above their rate for longer than a round."""
-        from holdfast.protocol.limits import TRACE_BURST_S, TRACES_PER_SECOND  # noqa: PLC0415 - not in older builds
-
         with self._sampled():
             for _ in range(int(TRACE_BURST_S * TRACES_PER_SECOND / SIDES)):
                 await client.get("bench/burst")
@@ -216,8 +199,6 @@ def serve_with_two_leaders(side: Side) -> None:
     for _ in range(STARTS_MAX):
         with Cluster(side) as cluster:
             nodes = fetch_status(parse_url(cluster.url), cluster.operator_key).nodes
-            if side.level and {group.level for node in nodes for group in node.groups} != {side.level}:
-                sys.exit(f"the cluster is not at level {side.level}")
             if sum(any(group.group and group.ready for group in node.groups) for node in nodes) == 2:
                 uvloop.run(serve(cluster, program))
                 return
@@ -389,7 +370,6 @@ def main() -> None:
         "--minutes", type=float, default=60, help="stop adding rounds for --width after this many minutes"
     )
     parser.add_argument("--children", type=float, metavar="N", help="set children_per_second in NEW's SDK")
-    parser.add_argument("--level", type=int, default=0, help="run NEW's cluster at this level instead of its newest")
     options = parser.parse_args()
     if not (0 <= options.telemetry <= 1 and options.width > 0 and 0 < options.turn <= TURN_S):
         parser.error(
@@ -408,7 +388,6 @@ def main() -> None:
         options.telemetry,
         telemetry=options.telemetry > 0,
         children=options.children and min(options.children, sys.float_info.max),  # JSON has no infinity
-        level=options.level,
         turn_s=options.turn,
     )
     if new.telemetry:

@@ -27,7 +27,7 @@ def test_path_without_a_build_is_rejected(tmp_path):
 
 @pytest.mark.long
 def test_round_returns_every_result_for_both_builds():
-    found = one_round([Side(SOURCES), Side(SOURCES, level=3)], [2], 1)
+    found = one_round([Side(SOURCES), Side(SOURCES)], [2], 1)
     assert len(found) == 7
     assert all(len(values) == 2 and min(values) > 0 for values in found.values())
 

@@ -12,13 +12,11 @@ import redis
 from selenium.webdriver.common.keys import Keys
 
 import holdfast.sync
-from holdfast.cluster import Shape
 from holdfast_common.protocol.process_info import local_process
 from holdfast_common.servers.health import CATCH_UP_S
 from holdfast_router.console.health import Health
 from tests.agent.conftest import RunningAgent
 from tests.sdk.observed import Observed
-from tests.system.integration.not_upgraded import NotUpgraded
 
 from .browser import DESKTOP, PHONE, Browser, needs_browser
 from .conftest import ODD_NAMES, Served, Visitor
@@ -482,28 +480,3 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
             "responding, joining, in zone eu/a",
         ]
         assert browser.violations() == []
-
-
-def test_pages_explain_missing_features_below_level_4(
-    served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with NotUpgraded(shape=Shape(1, 1, 1)) as cluster:
-        old = Served(cluster, served.http, cluster.api_key)
-        monkeypatch.setattr(browser, "origin", old.origin)
-        old.acquire("old", metadata="host-1")
-        with old.waiting("old", 1):
-            browser.until(lambda: old.admin("lock.show", tenant="default", name="old")["waiters"])
-            browser.sign_in(old.shop)
-            for page, still_shown in {
-                "overview": "host-1",
-                "contention": "host-1",
-                "lock?name=old": "host-1",
-                "quotas": "Locks held",
-                "keys": "all names",
-                "usage": "Usage",
-            }.items():
-                browser.open(page)
-                (note,) = browser.texts(".note, .problem")
-                assert "below level 4" in note
-                assert "holdfast upgrade" in note
-                assert still_shown in browser.texts("main")[0]

@@ -1,9 +1,8 @@
-"""Usage, lock history and key usage across restarts, outages and an upgrade."""
+"""Usage, lock history and key usage across restarts and outages."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 from pathlib import Path
 
 import httpx
@@ -12,11 +11,9 @@ import pytest
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
-from holdfast_common.protocol.errors import Conflict, Unavailable
+from holdfast_common.protocol.errors import Unavailable
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
-from tests.system.integration import running
-from tests.system.integration.not_upgraded import NotUpgraded
 
 
 async def work(cluster: LocalCluster, names: str) -> None:
@@ -40,26 +37,6 @@ async def test_usage_and_history_survive_restart_of_all_servers(tmp_path: Path) 
     assert (before.grants, before.reads, after.grants, after.reads, key.reads) == (3, 3, 4, 4, 4)
     assert after.lock_ms >= before.lock_ms > 0
     assert [(each.key, each.reason) for each in past] == [(key.key, "released")] * 2
-
-
-async def test_usage_requests_below_level_4_suggest_upgrade() -> None:
-    with NotUpgraded(shape=Shape(1, 1, 1)) as cluster:
-        async with holdfast.admin.connect(cluster.url, cluster.api_key) as admin:
-            for asked in (
-                anext(admin.usage()),
-                admin.key_usage(),
-                admin.history("a"),
-                admin.contended(),
-                admin.unmark("a"),
-            ):
-                with pytest.raises(Conflict, match="holdfast upgrade"):
-                    await asked
-            environment = {**os.environ, **cluster.environment}
-            listed = running.holdfast("key", "list", environment=environment)
-            assert (listed.returncode, "admin" in listed.stdout, "holdfast upgrade" in listed.stderr) == (0, True, True)
-            assert running.holdfast("upgrade", "--yes", environment=environment).returncode == 0
-            await work(cluster, "a")
-            assert (await anext(admin.usage())).grants == 1
 
 
 class Scraped(LocalCluster):
