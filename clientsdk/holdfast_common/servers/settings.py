@@ -370,6 +370,10 @@ SETTINGS: Final = (
         "VERSION", parse=_parse_python_version, variable="HOLDFAST_REPLAY_AS_PYTHON",
     ),
     Setting(
+        "raise-level", (NODE,), "allow this node to raise a cluster whose level is too old; that cannot be undone",
+        parse=parse_bool, toml_type=bool, default=False,
+    ),
+    Setting(
         "keep-leaders", (NODE,), "do not let the controller move leaders to or from this node",
         parse=parse_bool, toml_type=bool, default=False,
     ),
