@@ -33,9 +33,9 @@ from typing import Any
 
 import msgspec
 import uvloop
-from holdfast.address import parse_url  # type: ignore[import-not-found]  # the old name, which every build has
 
 import holdfast
+from holdfast._transport.url import parse_url
 from holdfast.cluster import LocalCluster, fetch_status
 from holdfast_common.protocol.limits import TRACE_BURST_S, TRACES_PER_SECOND
 from loadtests.harness.cpu import cpu_s, with_children

@@ -8,8 +8,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Self
 
-from holdfast.address import parse_url
-
+from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, ClusterStatus, Guardian, ServerProcess, Shape
 from holdfast.cluster.forming import form_cluster
 from holdfast.cluster.status import fetch_status

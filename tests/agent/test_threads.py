@@ -99,7 +99,7 @@ def test_listener_that_gets_no_thread_does_not_block_background_work(shared, ope
         with monkeypatch.context() as patch:
             patch.setattr("holdfast._sync.agent_threads.start_thread", lambda name, work: None)
             lock.on_lost(lambda reason: is_lost.set())
-        lock.transport.enqueue(work)
+        lock._grant.transport.enqueue(work)
         assert is_done.wait(20)
         operator.force_release("jobs/no-thread", now=True)
         assert is_lost.wait(20)

@@ -2,16 +2,7 @@
 
 import sys
 
-from holdfast.agent import reload
-
-
-async def test_release_with_the_earlier_module_paths_is_accepted(tmp_path, monkeypatch):
-    for name in ("__init__.py", "cli/__init__.py", "cli/agent.py", "agent/__init__.py", "agent/reload.py"):
-        module = tmp_path / "holdfast" / name
-        module.parent.mkdir(exist_ok=True)
-        module.touch()
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    assert not await reload._try_imports()
+from holdfast_agent import reload
 
 
 async def test_hung_import_is_abandoned(tmp_path, monkeypatch):

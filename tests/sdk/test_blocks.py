@@ -66,7 +66,7 @@ async def test_lost_signal_works_when_awaited_before_acquire_or_after_release(
     await lock.acquire()
     thief = asyncio.create_task(other.steal("a"))
     assert await early == Reason.STOLEN
-    lock.release_if_lost()
+    lock._grant.release_if_lost()
     await (await thief).release()
     async with client.lock("b") as released:
         pass

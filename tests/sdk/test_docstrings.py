@@ -71,7 +71,7 @@ def test_public_object_documents_its_members_arguments_and_results(name):
     if inspect.isfunction(public):
         check_function(public)
         return
-    docstring = docstring_in_source(public)
+    docstring = inspect.cleandoc(public.__doc__ or "")  # A class does not inherit it.
     assert docstring
     if dataclasses.is_dataclass(public):
         assert not undocumented(docstring, [field.name for field in dataclasses.fields(public)])

@@ -13,7 +13,6 @@ import pytest
 from celery import Celery
 
 import holdfast
-from holdfast.admin import ContendedList, KeyRole
 from holdfast.core.agent.pool import ConnectionLost, NotHeard
 from holdfast.core.refusals import refusal
 from holdfast.errors import (
@@ -31,19 +30,20 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing.files import GuardTimeout
 from holdfast_common.protocol.errors import Code, error_from_code
 from holdfast_common.protocol.frames import Reason, Status
-from tests.system.released.checkout import RELEASE_0_6, check_out, environment_of
+from tests.system.released.checkout import RELEASE_0_11, check_out, environment_of
 
 pytestmark = pytest.mark.suite("test-integration")
 
 BETWEEN_SERVERS = {Moved, NoSuchGroup, NotLeader, WrongCluster}
 OF_AGENTS = {ConnectionLost, NotHeard}
 """Errors that callers only see as ``OutcomeUnknown``."""
+REPICKLE = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
 
 
 def kinds(root: type[HoldfastError] = HoldfastError) -> Iterator[type[HoldfastError]]:
     yield root
     for kind in root.__subclasses__():
-        if kind.__module__.startswith("holdfast."):
+        if kind.__module__.startswith("holdfast"):
             yield from kinds(kind)
 
 
@@ -110,14 +110,20 @@ def test_errors_pass_through_process_pool_in_both_directions() -> None:
             assert content(future.exception(30) or AssertionError("nothing was raised")) == content(error)
 
 
-def test_pickled_errors_and_admin_results_are_understood_by_the_previous_release(tmp_path) -> None:
-    program = "import pickle, sys; print(*(type(each).__name__ for each in pickle.load(sys.stdin.buffer)))"
-    sent: list[object] = [error for error in as_made() if type(error).__name__ in holdfast.__all__]
-    sent += [KeyRole.ADMIN, ContendedList("shop", [], [])]
-    environment = environment_of(check_out(RELEASE_0_6, tmp_path))
-    command = [sys.executable, "-c", f"import sys; sys.modules['holdfast_common'] = None; {program}"]
-    received = subprocess.check_output(command, input=pickle.dumps(sent), env=environment, timeout=60)
-    assert received.decode().split() == [type(each).__name__ for each in sent]
+def test_pickled_errors_pass_through_the_previous_release_in_both_directions(tmp_path) -> None:
+    sent = [error for error in as_made() if type(error).__name__ in holdfast.__all__]
+    sent.append(LockTimeout("a", 1.0).held_by(5, 2, holdfast.ProcessInfo(host="web-1"), "10.0.0.1"))
+    pickled = pickle.dumps(sent)
+    # The second process has not imported the SDK when it starts to load.
+    for environment in (environment_of(check_out(RELEASE_0_11, tmp_path)), None):
+        pickled = subprocess.check_output([sys.executable, "-c", REPICKLE], input=pickled, env=environment, timeout=60)
+    assert list(map(content, pickle.loads(pickled))) == list(map(content, sent))
+
+
+def test_celery_result_of_the_previous_release_keeps_its_class() -> None:
+    stored = {"exc_type": "Unavailable", "exc_message": ["why"], "exc_module": "holdfast.protocol.errors"}
+    with Celery(backend="cache+memory://", set_as_current=False) as app:
+        assert type(app.backend.exception_to_python(stored)) is holdfast.Unavailable
 
 
 def test_error_after_partial_change_keeps_message_and_is_not_definite() -> None:

@@ -136,7 +136,7 @@ async def test_waiting_release_is_sent_although_an_exception_breaks_a_turn(servi
         lock = make(client)
         cycle(lock)
         with pytest.raises(SystemExit):
-            lock.transport.run(interrupted())
+            lock._grant.transport.run(interrupted())
 
     async with blocking_client(service) as client:
         await asyncio.to_thread(work, client)

@@ -146,11 +146,6 @@ def test_sync_methods_have_same_parameters_and_defaults_as_asyncio_methods(name:
             assert parameters(getattr(threads, method)) == parameters(getattr(tasks, method)), method
 
 
-@pytest.mark.parametrize("name", ["HoldfastError", "LockTimeout", "NotDue", "Unavailable", "LockInfo", "Reason"])
-def test_sync_module_keeps_the_names_that_released_programs_could_import(name: str) -> None:
-    assert getattr(holdfast.sync, name) is getattr(holdfast, name)
-
-
 def wrong_options(client: holdfast.Client, threads: holdfast.sync.Client) -> None:
     """State the calls that mypy must reject. This function is never called."""
     client.lock("a", ttl="3")  # type: ignore[call-overload]

@@ -294,7 +294,7 @@ async def interrupted():
 
 def limited():
     try:
-        lock.transport.run(interrupted())
+        lock._grant.transport.run(interrupted())
     except Limit:
         print("limited")
 
@@ -334,7 +334,7 @@ with holdfast.sync.connect() as client:
         thread = threading.Thread(target=work)
         try:
             with lock if leave == "block" else lock.acquire() and client.lock("b"):
-                link = lock.transport
+                link = lock._grant.transport
                 link._abort(TimeoutError("a time limit"))
                 thread.start()
                 begun.wait(15)

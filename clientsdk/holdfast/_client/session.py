@@ -56,10 +56,10 @@ class Session(LocalObject):
     ``async with session:`` ends the session at the end of the block.
     """
 
-    def __init__(self, link: Transport, ttl_ms: int, metadata: bytes) -> None:
+    def __init__(self, transport: Transport, ttl_ms: int, metadata: bytes) -> None:
         notice_fork()
         self._callbacks: list[SessionLostCallback] = []
-        self._start(link, ttl_ms, metadata)
+        self._start(transport, ttl_ms, metadata)
 
     def _start(self, transport: Transport, ttl_ms: int, metadata: bytes) -> None:
         self._transport = transport

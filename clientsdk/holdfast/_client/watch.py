@@ -16,10 +16,10 @@ class Watching:
     Cancelling a pending ``anext``, for example by a timeout, loses no change: the next call returns it.
     """
 
-    def __init__(self, link: Transport, target: str, *, prefix: bool) -> None:
-        self._transport = link
-        self._client = link.client_ref()
-        self._watch = Watch(link.core, target, prefix=prefix)
+    def __init__(self, transport: Transport, target: str, *, prefix: bool) -> None:
+        self._transport = transport
+        self._client = transport.client_ref()
+        self._watch = Watch(transport.core, target, prefix=prefix)
 
     def __repr__(self) -> str:
         return f"<holdfast.Watching {self._describe()} {'open' if self._watch.lives else 'closed'}>"

@@ -40,9 +40,9 @@ class Session(LocalObject):
     ``with session:`` ends the session at the end of the block.
     """
 
-    def __init__(self, process: ProcessClient, make: Callable[[], holdfast.Session]) -> None:
+    def __init__(self, process: ProcessClient, create_session: Callable[[], holdfast.Session]) -> None:
         self._process = process
-        self._create_session = make
+        self._create_session = create_session
         """The function that creates a new session on the current transport, also in a forked child."""
         self._callbacks: list[SessionLostCallback] = []
         self._block: WithBlock | None = None

@@ -236,7 +236,7 @@ def test_agent_started_by_a_test_is_used_and_a_cached_client_follows_each_new_te
 
     with LocalCluster(shape=Shape(1, 1, 1), tls=True) as cluster:
         with fresh_tenant(cluster), agent_of(cluster.url) as url, holdfast.sync.connect(url) as client:
-            assert isinstance(client.lock("a").transport, BlockingAgentTransport)
+            assert isinstance(client.lock("a")._grant.transport, BlockingAgentTransport)
             cached = asyncio.run(connect())
         for _ in range(2):
             with fresh_tenant(cluster):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import copy
-from unittest import mock
 
 import pytest
 
@@ -39,7 +38,7 @@ async def test_copies_of_a_subclass_are_of_that_subclass(holdfast_sim):
         await (await lock.acquire()).release()
 
     client, releases = await holdfast.connect(), []
-    lock = CountingLock(client.lock("a").transport, "a", 30_000, 30_000, None, None, True)
+    lock = CountingLock(client.lock("a")._grant.transport, "a", 30_000, 30_000, None, None, True)
     await asyncio.gather(work(), work())
     assert len(set(releases)) == 2
 
@@ -133,12 +132,6 @@ def test_subclass_may_call_the_inherited_finalizer(holdfast_sync_sim):
 
     client.lock("a").__class__ = Mine
     assert calls
-
-
-def test_released_methods_can_be_mocked():
-    lock = mock.create_autospec(holdfast.sync.Lock, instance=True)
-    lock.release_if_lost()
-    lock.release_if_lost.assert_called_once_with()
 
 
 def test_shallow_copy_of_a_used_semaphore_has_its_own_grant(holdfast_sync_sim):

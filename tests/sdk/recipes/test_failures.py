@@ -50,12 +50,12 @@ async def test_cancellation_at_any_step_leaves_nothing_held(
         task = asyncio.create_task(use(lock))
         for turn in range(turns):
             if turn == 15:
-                blocker.cancel_or_release()
+                blocker._grant.cancel_or_release()
             await asyncio.sleep(0)
         if not task.cancel():
             await task
             return
-        blocker.cancel_or_release()
+        blocker._grant.cancel_or_release()
         await sim.advance(0.1)
         assert task.cancelled()
         assert await in_use(other) == []

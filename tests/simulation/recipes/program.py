@@ -38,7 +38,7 @@ class Part:
 
     @property
     def id(self) -> str:
-        return LockID(TENANT, self.name, self.token).text(self.lock.transport.core.signing_key)
+        return LockID(TENANT, self.name, self.token).text(self.lock._grant.transport.core.signing_key)
 
     def remaining(self) -> float:
         return self.lock.remaining()
@@ -97,7 +97,7 @@ class Recipe:
         self, program: Program, lock: holdfast.Lock, body: Callable[..., Awaitable[None]], *, shared: bool = False
     ) -> None:
         """Run ``body`` in the block of ``lock``, with an ``Ask`` for each name. Nothing may be left afterwards."""
-        watch, began, wait_ms = self.watch, self.world.now, lock.wait_ms
+        watch, began, wait_ms = self.watch, self.world.now, lock._hold.wait_ms
         floors = watch.tops.copy() if lock._caller_grant().idle else {}
         levels = watch.levels.copy()
         asks: list[Ask] = []

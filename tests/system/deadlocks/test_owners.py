@@ -178,7 +178,7 @@ async def lock_passed_by_its_id(client, name, over):
 async def lock_that_expires(client, name, over):
     first = await client.lock(name, renew=False, ttl=100).acquire()
     release = asyncio.create_task(over.wait())
-    release.add_done_callback(lambda _: first.cancel_or_release())
+    release.add_done_callback(lambda _: first._grant.cancel_or_release())
     async with client.lock(name):
         await release
 

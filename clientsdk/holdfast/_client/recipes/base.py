@@ -144,9 +144,9 @@ class BaseRecipe(BaseLock[Any], Generic[G]):
     """
 
     def __init__(
-        self, link: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, plan: Any
+        self, transport: Transport, name: str, ttl_ms: int, wait_ms: int, options: Options | None, plan: Any
     ) -> None:
-        super().__init__(link, name, ttl_ms, wait_ms, options, None, True)
+        super().__init__(transport, name, ttl_ms, wait_ms, options, None, True)
         self._own_grant.plan = plan
 
     @property
