@@ -5,6 +5,7 @@ import selectors
 
 from holdfast_common.protocol.admin.requests import ListLocks
 from holdfast_common.protocol.frames import Answers, Kind
+from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_common.protocol.usage import KEYS_PER_REPORT_MAX
@@ -79,7 +80,7 @@ def test_upgrade_raises_the_meta_group_last_and_before_the_client_times_out():
 
     async def upgrade():
         groups = Groups(lambda *_: None)
-        groups.on_roles(1, [GroupRole(group, 3, 1, True) for group in range(GROUPS + 1)])
+        groups.on_roles(1, [GroupRole(group, 3, 1, True, NEWEST) for group in range(GROUPS + 1)])
         await Upgrade(DistantNodes({}), groups).run()
 
     run(upgrade())

@@ -96,6 +96,11 @@ class Groups:
         return bool(dispatches) and all(dispatch.leader for dispatch in dispatches)
 
     @property
+    def is_level_too_low(self) -> bool:
+        """Whether the leader of any group has announced a level at which this release does not serve."""
+        return any(dispatch.is_level_too_low for dispatch in self._dispatches.values())
+
+    @property
     def dispatches(self) -> list[GroupDispatch]:
         """The dispatch state of every group, for metrics."""
         return list(self._dispatches.values())

@@ -39,7 +39,7 @@ async def test_sdk_agent_and_administration_client_report_their_version(served, 
 def test_page_shows_versions_as_text_and_finds_old_sdks(served, browser, monkeypatch):
     shown = {
         Dialer.software: holdfast.__version__,
-        "holdfast-python": "0.8 or earlier",
+        "holdfast-python/0.10.0": "0.10.0",
         "holdfast-python/<b>" + "9" * 500: "<b>" + "9" * 29,
         "other/1.0": "\N{EN DASH}",
     }
@@ -54,8 +54,8 @@ def test_page_shows_versions_as_text_and_finds_old_sdks(served, browser, monkeyp
         browser.one("code", "holdfast agent status")
         assert "Routers of 0.8" not in browser.one("main").text
         assert browser.violations() == []
-        browser.open("connections?text=earlier")
-        browser.until(lambda: [row["Version"] for row in browser.rows("Connections")] == ["0.8 or earlier"])
+        browser.open("connections?text=0.10.0")
+        browser.until(lambda: [row["Version"] for row in browser.rows("Connections")] == ["0.10.0"])
 
 
 @needs_browser
