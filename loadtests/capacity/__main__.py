@@ -34,8 +34,6 @@ PLAN_HELP = {
     "process_mb": "megabytes of a node or a router without held locks",
     "hold_s": "mean time for which a lock is held, in seconds",
 }
-MEASURED_OPTIONS = ("--per-section", "--per-frame", "--per-entry", "--gather-ms")
-"""The options with which release 0.6.0 assumed batch sizes. They are still accepted."""
 BUSY_MAX = 0.99
 """The value that stands in for a whole core, on which a round trip would never end."""
 
@@ -71,7 +69,6 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--keep", action="store_true", help="store the results of --bench in loadtests/results.json, and in the docs"
     )
-    parser.add_argument(*MEASURED_OPTIONS, dest="assumed", type=float, help=argparse.SUPPRESS)
     for field in msgspec.structs.fields(Plan):
         option = f"--{field.name.replace('_', '-')}"
         parser.add_argument(
@@ -90,8 +87,6 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--groups must be 1 to {GROUPS_MAX}, got {options.groups}")
     if options.interface in (Interface.HTTP, Interface.REDIS) and (options.at_once > 1 or client_rates):
         parser.error(f"the model has only single operations for --interface {options.interface}")
-    if options.assumed is not None:
-        print(f"{', '.join(MEASURED_OPTIONS)} have no effect, because batch sizes are measured", file=sys.stderr)
     usual_rate = AGENTS.operations_per_s if options.interface is Interface.AGENT else 0.0
     options.clients = Clients(options.at_once, options.client_operations_per_s or usual_rate, options.interface)
     options.plan = Plan(**plan | {"busy": min(options.busy, BUSY_MAX)})

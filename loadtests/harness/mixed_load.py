@@ -142,7 +142,6 @@ def released_worker(cluster: LocalCluster, path: str) -> Iterator[None]:
     """Run a worker with the SDK in ``path`` during the block. Raise ``CalledProcessError`` if it has failed."""
     command = [sys.executable, str(Path(__file__).with_name("released_worker.py"))]
     environment = {**os.environ, **cluster.environment, "PYTHONPATH": path}
-    del environment["HOLDFAST_RESP_URL"]  # The SDK of 0.4.0 warns about variables that it does not know.
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         assert worker.stdout is not None
         worker.stdout.readline()

@@ -1,4 +1,4 @@
-"""Holds one lock and runs cycles until its standard input closes. It runs with the SDK of every release.
+"""Holds one lock and runs cycles until its standard input closes. It also runs with the last release's SDK.
 
 Any error, a lost lock or a token that does not rise makes the exit code 1.
 """

@@ -4,7 +4,7 @@ One lean client, written in Go, calls all of them. Each round starts new servers
 short run, pass ``--connections 8 --repetitions 1 --seconds 0.2``. If a measurement fails, the others continue and the
 exit code is 1.
 
-With ``--baseline``, which needs release 0.5.0 or later, each build has its own clusters, and the two alternate in every
+With ``--baseline``, each build has its own clusters, and the two alternate in every
 turn. The gain is the baseline's server CPU time per operation divided by that of this build, as the geometric mean of
 the rounds with its 95 % confidence interval. A build's CPU time includes what its idle servers use during the other's
 turns, because followers postpone some work. That adds a few percent to Holdfast's results in such a run.

@@ -1,9 +1,9 @@
 """Run a cluster with the build on PYTHONPATH: ``python -m loadtests.interfaces.cluster GROUPS [--tls]``.
 
-The nodes keep history as by default. ``--no-history`` turns it off, which needs release 0.7.0 or later.
+The nodes keep history as by default. ``--no-history`` turns it off.
 
 The process prints a line of JSON with the cluster's addresses and processes. It then prints the number of log entries
-for each line of standard input, and stops the cluster at the end of the input. It needs only what release 0.5.0 offers.
+for each line of standard input, and stops the cluster at the end of the input.
 """
 
 from __future__ import annotations

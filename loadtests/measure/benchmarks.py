@@ -9,12 +9,11 @@ from loadtests.compare import lean_client
 from loadtests.compare.peers import PEERS
 from loadtests.compare.peers.etcd import Etcd
 from loadtests.harness.workers import RunFailed
-from tests.system.released.checkout import FIRST_RELEASE, RELEASE_0_4, check_out
+from tests.system.released.checkout import RELEASE_0_11, check_out
 
 from .results import ROOT
 
-RELEASES = {"load-reports/0.1.0": FIRST_RELEASE, "load-reports/0.4.0": RELEASE_0_4}
-RELEASED_SDKS = " ".join(f"--sdk {folder}/clientsdk" for folder in RELEASES)
+LAST_RELEASE = "load-reports/0.11.0"
 BUILD = ".venv/compiled-packages"
 EARLIER_BUILD = "load-reports/7d55e7f1"
 """A compiled copy of a commit in which each group took a snapshot only after 16 MiB of its own log."""
@@ -51,9 +50,8 @@ def require_earlier_build() -> None:
         raise RunFailed(missing)
 
 
-def unpack_releases() -> None:
-    for folder, revision in RELEASES.items():
-        check_out(revision, ROOT / folder)
+def unpack_last_release() -> None:
+    check_out(RELEASE_0_11, ROOT / LAST_RELEASE)
 
 
 ROUTINE = {
@@ -91,10 +89,10 @@ ON_REQUEST = {
     "restart": Benchmark(13, f"loadtests.scale restart --builds '' {EARLIER_BUILD} --etcd", require_earlier_build),
     "elastic": Benchmark(
         12,
-        f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 {RELEASED_SDKS}",
-        unpack_releases,
+        f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 --sdk {LAST_RELEASE}/clientsdk",
+        unpack_last_release,
     ),
-    "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDKS}", unpack_releases),
+    "restore": Benchmark(4, f"loadtests.restore --sdk {LAST_RELEASE}/clientsdk", unpack_last_release),
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),

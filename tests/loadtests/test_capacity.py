@@ -238,12 +238,10 @@ def test_keep_stores_the_results_of_bench_which_then_scale_no_other_machine(
         command.main(words)
 
 
-def test_options_of_earlier_releases_are_accepted(capsys: pytest.CaptureFixture[str]) -> None:
-    words = "--per-section 5 --per-frame 5 --per-entry 5 --gather-ms 5 --unbatched --busy 1 --cores 1 --bytes-each 80"
+def test_plan_follows_its_options(capsys: pytest.CaptureFixture[str]) -> None:
+    words = "--unbatched --busy 1 --cores 1 --bytes-each 80"
     command.main([*words.split(), "--process-mb", "100", "--hold-s", "1", "--operations-per-s", "1e3"])
-    printed = capsys.readouterr()
-    assert "batch sizes are measured" in printed.err
-    assert "| 1,000 | 3 |" in printed.out
+    assert "| 1,000 | 3 |" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

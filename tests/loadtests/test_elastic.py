@@ -11,7 +11,7 @@ from loadtests.elastic.cases import CASES
 from loadtests.elastic.stage import Stage
 from loadtests.elastic.turns import Turn
 from loadtests.harness.mixed_load import Cycle
-from tests.system.released.checkout import RELEASES, check_out
+from tests.system.released.checkout import RELEASE_0_11, check_out
 
 IN_CI = ("replace", "replicas", "groups")
 
@@ -23,8 +23,8 @@ IN_CI = ("replace", "replicas", "groups")
 )
 def test_change_under_load_fails_no_call_and_loses_no_lock(case, tmp_path, monkeypatch):
     monkeypatch.setattr("loadtests.elastic.cases.POOL_S_MAX", float("inf"))
-    sdks = [f"--sdk={check_out(revision, tmp_path / revision)}/clientsdk" for revision in RELEASES]
-    assert elastic.main([case, "--marks", "100", "--rate", "5", "--rounds", "1", "--seconds", "0", *sdks]) == 0
+    sdk = f"--sdk={check_out(RELEASE_0_11, tmp_path / 'released')}/clientsdk"
+    assert elastic.main([case, "--marks", "100", "--rate", "5", "--rounds", "1", "--seconds", "0", sdk]) == 0
 
 
 def test_row_counts_the_slowest_turn_and_the_cycles_in_moving_slots():

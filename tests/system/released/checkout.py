@@ -27,7 +27,7 @@ RELEASE_0_8 = "825c0a0c"
 RELEASE_0_9 = "52c6bcf7"
 RELEASE_0_10 = "7d55e7f1"
 RELEASE_0_11 = "c210ca5d"
-RELEASES = (FIRST_RELEASE, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, RELEASE_0_7, RELEASE_0_8, RELEASE_0_9, RELEASE_0_10)
+"""The last release. Only its programs and servers must work beside the current code."""
 ROOT = Path(__file__).parents[3]
 
 

@@ -67,6 +67,9 @@ class Servers:
     def url_of(self, router: str) -> str:
         return f"holdfast://127.0.0.1:{self._routers[router]}"
 
+    def log_of(self, name: str) -> str:
+        return self._data.with_name(f"{name}.log").read_text()
+
     def start(self, name: str, release: Mapping[str, str], *options: str) -> None:
         if name.startswith("node"):
             arguments = ["node", "run", "--data", str(self._data / name)]
@@ -89,9 +92,6 @@ class Servers:
     def replace(self, name: str, release: Mapping[str, str]) -> None:
         """What an operator does in a rolling upgrade: one server, then wait until all is well again."""
         self.stop(name)
-        if name.startswith("node"):
-            # Routers before 0.5.0 cache the status for longer than a preloaded node needs to start.
-            wait_until(lambda: not any(self._reports()), f"the routers to notice that {name} has stopped", 30)
         self.start(name, release)
         said = self.running[name].stdout
         assert said is not None

@@ -15,7 +15,6 @@ import holdfast
 PREFIX = sys.argv[1]
 NAMES = 24
 """The number of names of each kind, which is enough for some of them to be in every group."""
-HAS_RECIPES = hasattr(holdfast.Client, "once")
 YEAR_S = 365 * 86400
 
 
@@ -86,7 +85,7 @@ async def main():
     async with holdfast.connect(timeout=30) as client, client.session(ttl=20) as session:
         kept = [await client.lock(f"{PREFIX}/queue", ttl=20).acquire(), await session.lock(f"{PREFIX}/kept").acquire()]
         queue = [await enqueue(client, f"{PREFIX}/queue", place) for place in (1, 2)]
-        kept += await start_recipes(client) if HAS_RECIPES else []
+        kept += await start_recipes(client)
         watches = {name: client.watch(name) for name in names("watched")}
         for watch in watches.values():
             await anext(watch)
@@ -102,8 +101,7 @@ async def main():
                         await shows(watch, name, lock.token)
                         await shows(by_prefix, name, lock.token)
                 assert all([await client.check(lock.name, lock.token) for lock in kept])
-                if HAS_RECIPES:
-                    await check_recipes(client)
+                await check_recipes(client)
             print("checked", flush=True)
 
         assert not cycling.done(), repr(cycling.exception())
@@ -114,8 +112,7 @@ async def main():
         async with asyncio.timeout(60):
             for waiting in queue:
                 await (await waiting).release()
-            if HAS_RECIPES:
-                await claim_all(client)
+            await claim_all(client)
     print("done", flush=True)
 
 

@@ -13,14 +13,14 @@ import pytest
 from tests.support.ports import free_addresses
 
 from ..integration.running import HOLDFAST
-from .checkout import RELEASE_0_5, check_out, environment_of
+from .checkout import RELEASE_0_11, check_out, environment_of
 from .test_sessions import router, start
 
 pytestmark = pytest.mark.long
 
 
 def test_retry_at_a_router_of_another_release_creates_nothing(tmp_path):
-    old, data = environment_of(check_out(RELEASE_0_5, tmp_path / "old")), tmp_path / "cluster"
+    old, data = environment_of(check_out(RELEASE_0_11, tmp_path / "old")), tmp_path / "cluster"
     form = [HOLDFAST, "node", "form", "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data)]
     keys = json.loads(subprocess.run(form, env=old, check=True, capture_output=True).stdout)
     with contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Real nodes and routers find a node that has changed its address, also beside servers of an earlier release."""
+"""Real nodes and routers find a node that has changed its address, also beside servers of the last release."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ from holdfast_common.servers.formation import read_formation
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
-from .mixed_cluster import HOLDFAST, Servers, earlier, servers
-
-__all__ = ["earlier", "servers"]  # fixtures
+from .checkout import RELEASE_0_11, check_out, environment_of
+from .mixed_cluster import HOLDFAST, Servers
 
 pytestmark = pytest.mark.long
 
@@ -41,11 +40,6 @@ def wait_for(servers, router, *nodes):
         return pids == wanted and len(status.leaders()) == 3
 
     wait_until(serves, f"{router} reaches nodes {nodes}", 60)
-
-
-def applied_by_meta_group(servers):
-    """Return the last index of the meta group's log that each node has applied."""
-    return {node.node: group.applied for node in servers.status().nodes for group in node.groups if group.group == 0}
 
 
 def test_two_nodes_that_swap_addresses_serve_without_the_third(tmp_path):
@@ -81,29 +75,25 @@ def test_replacement_finds_nodes_that_have_moved_and_a_router_prefers_it_to_the_
         wait_for(servers, "router-2", 1, 2, 3)
 
 
-def test_nodes_move_beside_an_earlier_release(servers, earlier, tmp_path):
-    before = earlier.environment
+def test_nodes_move_beside_the_last_release(tmp_path):
+    before = environment_of(check_out(RELEASE_0_11, tmp_path / "released"))
     first, second = free_addresses(2)
-    servers.start("node-1", before, "--listen", first)
-    servers.start("node-2", TODAY)
-    servers.start("node-3", before)
-    servers.start("router-1", TODAY)
-    servers.start("router-2", before)
-    # Node 1 announces its address to the meta group's leader, which it can find only at an address in the formation.
-    wait_for(servers, "router-1", 1, 2, 3)
-    members = tmp_path / "cluster" / "node-2" / "members.json"
-    wait_until(lambda: members.exists() and first in members.read_text(), "node 2 to store the address of node 1", 60)
-    # Earlier releases learn addresses only from the meta group's log, so they must see one move before the next.
-    wait_for(servers, "router-2", 1, 2, 3)
-    newest = max(applied_by_meta_group(servers).values())
-    wait_until(lambda: applied_by_meta_group(servers).get(3, 0) >= newest, "node 3 to apply the address of node 1", 60)
-    servers.stop("node-2")
-    servers.start("node-2", TODAY, "--listen", second)
-    wait_for(servers, "router-1", 1, 2, 3)
-    wait_for(servers, "router-2", 1, 2, 3)
+    with closing(Servers(tmp_path, before)) as servers:
+        servers.start("node-1", before, "--listen", first)
+        servers.start("node-2", TODAY)
+        servers.start("node-3", before)
+        servers.start("router-1", TODAY)
+        servers.start("router-2", before)
+        wait_for(servers, "router-1", 1, 2, 3)
+        members = tmp_path / "cluster" / "node-2" / "members.json"
+        wait_until(lambda: members.exists() and first in members.read_text(), "node 2 to store node 1's address", 60)
+        servers.stop("node-2")
+        servers.start("node-2", TODAY, "--listen", second)
+        wait_for(servers, "router-1", 1, 2, 3)
+        wait_for(servers, "router-2", 1, 2, 3)
 
-    # Node 1 does not dial, so node 2 needs the stored address.
-    servers.stop("node-3")
-    servers.stop("node-2")
-    servers.start("node-2", TODAY, "--listen", second)
-    wait_for(servers, "router-1", 1, 2)
+        # Node 1 does not dial, so node 2 needs the stored address.
+        servers.stop("node-3")
+        servers.stop("node-2")
+        servers.start("node-2", TODAY, "--listen", second)
+        wait_for(servers, "router-1", 1, 2)

@@ -1,4 +1,4 @@
-"""HTTP sessions are shared between the routers of an earlier release and the current routers."""
+"""HTTP sessions are shared between the routers of the last release and the current routers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
 from ..integration.running import HOLDFAST
-from .checkout import RELEASES, check_out, environment_of
+from .checkout import RELEASE_0_11, check_out, environment_of
 
 pytestmark = pytest.mark.long
 
@@ -36,9 +36,8 @@ def router(stack, release, data, key):
     return http
 
 
-@pytest.mark.parametrize("revision", RELEASES)
-def test_session_from_either_router_is_served_by_both(tmp_path, revision):
-    old, data = environment_of(check_out(revision, tmp_path / "old")), tmp_path / "cluster"
+def test_session_from_either_router_is_served_by_both(tmp_path):
+    old, data = environment_of(check_out(RELEASE_0_11, tmp_path / "old")), tmp_path / "cluster"
     form = [HOLDFAST, "node", "form", "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data)]
     key = json.loads(subprocess.run(form, env=old, check=True, capture_output=True).stdout)["api_key"]
     with contextlib.ExitStack() as stack:

@@ -6,9 +6,7 @@ import asyncio
 import json
 import os
 import sys
-import tempfile
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -18,69 +16,24 @@ from loadtests.harness.filler import Filler
 from loadtests.harness.used import HELD, hold_locks
 from loadtests.scale.long_logs import PADDING
 from tests.support.polling import until, wait_until
+from tests.support.sources import copy_checkout
 
-from .checkout import (
-    FIRST_RELEASE,
-    LEVEL_2,
-    RELEASE_0_4,
-    RELEASE_0_5,
-    RELEASE_0_6,
-    RELEASE_0_7,
-    RELEASE_0_8,
-    RELEASE_0_9,
-    RELEASE_0_10,
-    RELEASES,
-    ROOT,
-    check_out,
-    environment_of,
-)
+from .checkout import RELEASE_0_11, ROOT, check_out, environment_of
 from .mixed_cluster import Agent, Servers, Worker
 
 TODAY = dict(os.environ)
-LEVELS = {
-    FIRST_RELEASE: 1,
-    LEVEL_2: 2,
-    RELEASE_0_4: 4,
-    RELEASE_0_5: 5,
-    RELEASE_0_6: 6,
-    RELEASE_0_7: 7,
-    RELEASE_0_8: 8,
-    RELEASE_0_9: 9,
-    RELEASE_0_10: 9,
-}
-OLD_ROUTER_SAYS = {
-    FIRST_RELEASE: "this router runs an older release",
-    LEVEL_2: "does not know level 2",
-    RELEASE_0_4: "does not know level 4",
-    RELEASE_0_5: "does not know level 5",
-    RELEASE_0_6: "does not know level 6",
-    RELEASE_0_7: "does not know level 7",
-    RELEASE_0_8: "does not know level 8",
-}
 SERVERS = ("node-1", "node-2", "node-3", "router-1", "router-2")
-
-
-@pytest.fixture
-def short_path():
-    """Return a directory for a socket, whose path has at most 107 bytes. pytest's own folders can exceed that."""
-    with tempfile.TemporaryDirectory() as folder:
-        yield Path(folder)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("revision", "rolled_back"),
-    [
-        pytest.param(RELEASE_0_9, SERVERS[:1], id=f"{RELEASE_0_9}-one-node"),
-        pytest.param(RELEASE_0_10, SERVERS[:1], id=f"{RELEASE_0_10}-one-node", marks=pytest.mark.suite("test-long")),
-        *(pytest.param(revision, SERVERS, id=f"{revision}-all", marks=pytest.mark.soak) for revision in LEVELS),
-    ],
+    "rolled_back",
+    [pytest.param(SERVERS[:1], id="one-node", marks=pytest.mark.suite("test-long")), pytest.param(SERVERS, id="all")],
 )
-def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path, revision, rolled_back):
-    tree = check_out(revision, tmp_path / "released")
+def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path, rolled_back):
+    tree = check_out(RELEASE_0_11, tmp_path / "released")
     before = environment_of(tree)
-    has_older_level = LEVELS[revision] < NEWEST
 
     def check_callers():
         for worker in workers:
@@ -98,9 +51,8 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
     with closing(Servers(tmp_path, before)) as servers:
         for name in SERVERS:
             servers.start(name, before)
-        wait_until(servers.is_well, "the earlier release to serve", 60)
-        has_agent = revision not in (FIRST_RELEASE, LEVEL_2) and sys.platform == "linux"
-        agents = [Agent(servers, short_path, tree)] if has_agent else []
+        wait_until(servers.is_well, "the last release to serve", 60)
+        agents = [Agent(servers, short_path, tree)] if sys.platform == "linux" else []
         urls = [servers.environment["HOLDFAST_URL"], *(agent.url for agent in agents)]
         workers = [Worker(servers, release, HOLDFAST_URL=url) for url in urls for release in (before, TODAY)]
 
@@ -109,18 +61,10 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
         reload_agents(tree)
         install(before, reversed(rolled_back))
 
-        install(TODAY, SERVERS[:4])
-        if has_older_level:
-            assert_upgrade_is_refused(servers, "router-1", f"does not know level {NEWEST}")
-            assert_upgrade_is_refused(servers, "router-2", OLD_ROUTER_SAYS[revision])
-        install(TODAY, SERVERS[4:])
+        install(TODAY, SERVERS)
         reload_agents(ROOT)
-        assert servers.levels() == {LEVELS[revision]}
-
         done = servers.run("upgrade", "--yes")
-        previous = f"it was at {LEVELS[revision]}" if has_older_level else "as before"
-        assert done.stdout == f"the cluster is at level {NEWEST}, {previous}\n", done.stderr
-        wait_until(lambda: servers.levels() == {NEWEST}, "every replica to reach the new level")
+        assert done.stdout == f"the cluster is at level {NEWEST}, as before\n", done.stderr
         check_callers()
 
         assert servers.result_of("backup", str(tmp_path / "backup"))["level"] == NEWEST
@@ -141,29 +85,58 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
 
         servers.stop("node-3")
         servers.start("node-3", before)
-        if has_older_level:
-            assert servers.running["node-3"].wait(60) == 3, "the earlier release must refuse the directory"
-        else:
-            assert b"listening" in servers.running["node-3"].stdout.readline()
+        assert b"listening" in servers.running["node-3"].stdout.readline()
+
+
+@pytest.mark.long
+@pytest.mark.suite("test-long")
+@pytest.mark.timeout(600)
+def test_release_with_a_new_level_can_be_rolled_back_until_the_cluster_is_upgraded(tmp_path):
+    after = environment_of(release_with_next_level(tmp_path / "next"))
+    with closing(Servers(tmp_path, TODAY)) as servers:
+        for name in SERVERS:
+            servers.start(name, TODAY)
+        wait_until(servers.is_well, "this release to serve", 60)
+        worker = Worker(servers, TODAY)
+
+        servers.install(after, ("node-1", "node-2", "router-1"))
+        assert_upgrade_is_refused(servers, "install this release there first")
+        servers.install(TODAY, ["node-1"])
+        worker.check()
+        servers.install(after, ("node-1", "node-3"))
+        assert_upgrade_is_refused(servers, f"does not know level {NEWEST + 1}")
+        servers.install(after, ["router-2"])
+        assert servers.levels() == {NEWEST}
+
+        done = servers.run("upgrade", "--yes")
+        assert done.stdout == f"the cluster is at level {NEWEST + 1}, it was at {NEWEST}\n", done.stderr
+        wait_until(lambda: servers.levels() == {NEWEST + 1}, "every replica to reach the new level")
+        servers.stop("node-3")
+        servers.start("node-3", TODAY)
+        assert servers.running["node-3"].wait(60) == 3
+        assert f"this cluster is at level {NEWEST + 1}" in servers.log_of("node-3")
+        servers.stop("node-3")
+        servers.start("node-3", after)
+        wait_until(servers.is_well, "node 3 to catch up", 60)
+        worker.end()
 
 
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_used_cluster_keeps_its_locks_through_an_upgrade_and_a_rollback(tmp_path, short_path):
-    """Each release takes over the other's snapshots and long logs, while the SDKs of all releases work."""
-    trees = {revision: check_out(revision, tmp_path / revision) for revision in RELEASES}
-    tree = trees[RELEASES[-1]]
+    """Each release takes over the other's snapshots and long logs, while the SDKs of both work."""
+    tree = check_out(RELEASE_0_11, tmp_path / "released")
     before = environment_of(tree)
     with closing(Servers(tmp_path, before)) as servers:
         for name in SERVERS:
             servers.start(name, before)
-        wait_until(servers.is_well, "the earlier release to serve", 60)
+        wait_until(servers.is_well, "the last release to serve", 60)
         asyncio.run(hold_locks(servers, HELD))
         tokens = tokens_under("orders/", servers)
         assert len(tokens) == HELD
         agent = Agent(servers, short_path, tree)
-        workers = [Worker(servers, release) for release in (*map(environment_of, trees.values()), TODAY)]
+        workers = [Worker(servers, release) for release in (before, TODAY)]
         workers += [Worker(servers, release, HOLDFAST_URL=agent.url) for release in (before, TODAY)]
 
         for release, installed, names in ((TODAY, ROOT, SERVERS), (before, tree, SERVERS[::-1])):
@@ -175,6 +148,13 @@ def test_used_cluster_keeps_its_locks_through_an_upgrade_and_a_rollback(tmp_path
             assert tokens_under("orders/", servers) == tokens
         for worker in workers:
             worker.end()
+
+
+def release_with_next_level(tree):
+    """Copy the current code, and give it a further level that has no features."""
+    with (copy_checkout(tree) / "clientsdk/holdfast_common/protocol/levels.py").open("a") as levels:
+        levels.write("NEWEST += 1\nSUPPORTED_LEVELS = (SUPPORTED_LEVELS[0], NEWEST)\n")
+    return tree
 
 
 async def fill_logs(servers):
@@ -201,6 +181,6 @@ def days_add_up(servers):
     )
 
 
-def assert_upgrade_is_refused(servers, router, reason):
-    refused = servers.run("upgrade", "--yes", HOLDFAST_URL=servers.url_of(router))
+def assert_upgrade_is_refused(servers, reason):
+    refused = servers.run("upgrade", "--yes", HOLDFAST_URL=servers.url_of("router-1"))
     assert (refused.returncode, reason in refused.stderr) == (1, True), refused.stderr

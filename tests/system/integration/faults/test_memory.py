@@ -273,7 +273,7 @@ async def send_idempotency_keys(cluster: LocalCluster, count: int) -> Counter[in
 async def test_nodes_with_256_mib_outlive_a_tenant_that_leaves_each_kind_of_state_in_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(WriteChannel, "acknowledge", lambda _: None)  # like a killed program or an older SDK
+    monkeypatch.setattr(WriteChannel, "acknowledge", lambda _: None)  # like a killed program
     locks: list[holdfast.Lock] = []
     busy, started_at = [f"busy/{number}" for number in range(500)], time.monotonic()
 

@@ -1,0 +1,129 @@
+"""The last release's SDK, agent and single-file clients work with the current servers, agent and SDK."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from holdfast.cluster import LocalCluster, Shape
+from tests.support.agent import AgentProcess
+from tests.support.optional import needs
+from tests.support.polling import wait_until
+
+from ..languages.proxy import HoldProxy
+from ..languages.scenario import Program, await_free, break_lock, build_go, php_curl, state
+from .checkout import RELEASE_0_11, check_out, environment_of
+
+pytestmark = [pytest.mark.long, pytest.mark.suite("test-long")]
+
+RESIDENT = Path(__file__).with_name("resident.py")
+PRINT_EXPORTS = """
+import importlib, sys
+for module in sys.argv[1:]:
+    print(*(f"from {module} import {name}" for name in importlib.import_module(module).__all__), sep="\\n")
+"""
+PUBLIC_MODULES = (
+    "holdfast",
+    *(f"holdfast.{name}" for name in ("admin", "cluster", "errors", "fencing", "otel", "sync", "testing")),
+    *(f"holdfast.fencing.{name}" for name in ("files", "postgresql", "redis", "s3", "web")),
+)
+
+
+@pytest.fixture(scope="module")
+def tree(tmp_path_factory):
+    return check_out(RELEASE_0_11, tmp_path_factory.mktemp("released"))
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(shape=Shape(1, 2, 1)) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("modules", [PUBLIC_MODULES, ["holdfast.locust"]], ids=["sdk", "locust"])
+def test_exported_names_are_still_importable(tree, modules):
+    command = [sys.executable, "-c", PRINT_EXPORTS, *modules]
+    imports = subprocess.check_output(command, env=environment_of(tree), text=True, timeout=100)
+    subprocess.run([sys.executable, "-c", imports], check=True, timeout=100)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="the agent needs Linux")
+async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_while_slots_move(tree, cluster, short_path):
+    old, new = (release | cluster.environment for release in (environment_of(tree), dict(os.environ)))
+
+    def through_agent(name, release):
+        agent = AgentProcess(short_path / f"{name}.sock", env=release)
+        agent.spawn()
+        stack.callback(agent.stop)
+        agent.wait_until_ready()
+        return {"HOLDFAST_URL": agent.url, "HOLDFAST_HELD_BY": "agent"}
+
+    def assert_all_say(line):
+        assert {name: each.said(90) for name, each in residents.items()} == dict.fromkeys(residents, line)
+
+    with ExitStack() as stack:
+        settings = {
+            "old-sdk": old,
+            "old-sdk-new-agent": old | through_agent("new", new),
+            "new-sdk-old-agent": new | through_agent("old", old),
+        }
+        residents = {
+            name: stack.enter_context(Program([sys.executable, RESIDENT, name], cluster, stdin=subprocess.PIPE, **each))
+            for name, each in settings.items()
+        }
+        assert_all_say("ready")
+        async with cluster.admin() as admin:
+            await admin.set_cluster(groups=3)
+            assert (await admin.wait_until_settled(timeout=120)).settled
+        for resident in residents.values():
+            resident.send("")
+        assert_all_say("checked")
+        for resident in residents.values():
+            resident.process.stdin.close()
+        assert_all_say("done")
+
+
+def command_of(language, tree, folder):
+    """Return the command that runs the release's own test program with its client for a language."""
+    clients, programs = tree / "clientsdk/languages", tree / "tests/system/languages"
+    if language == "go":
+        return [build_go((programs / "program.go").read_text(), folder, clients / "go/holdfast.go")]
+    if language == "java":
+        subprocess.run(["javac", "-d", folder, clients / "java/Holdfast.java", programs / "Program.java"], check=True)
+        return ["java", "-cp", folder, "Program"]
+    return [
+        language,
+        programs / {"node": "program.mjs", "php": "program.php", "ruby": "program.rb", "sh": "program.sh"}[language],
+    ]
+
+
+@pytest.mark.parametrize(
+    "language",
+    [
+        pytest.param("go", marks=needs("go")),
+        pytest.param("java", marks=needs("javac")),
+        pytest.param("node", marks=needs("node")),
+        pytest.param("php", marks=needs("php", php_curl)),
+        pytest.param("ruby", marks=needs("ruby")),
+        pytest.param("sh", marks=needs("curl")),
+    ],
+)
+def test_single_file_client_resumes_its_hold_notices_a_loss_and_releases(language, tree, cluster, tmp_path):
+    command = [*command_of(language, tree, tmp_path), "30", language, f"{language} last"]
+    with HoldProxy(cluster.http_url) as proxy, Program(command, cluster, proxy.url) as program:
+        token = program.token()
+        proxy.await_stream()
+        proxy.reset()
+        wait_until(lambda: proxy.resumed, "the hold to be resumed", 30)
+        assert [holder["token"] for holder in state(cluster, language)["holders"]] == [token]
+        break_lock(cluster, language)
+        assert program.said() == "lost"
+        program.token()
+        assert [program.said(), program.said()] == ["released", "(the end)"]
+        await_free(cluster, f"{language} last")
