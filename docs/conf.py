@@ -68,8 +68,6 @@ def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
     elif page == "docs/internals/README":
         table = source[0][source[0].index("\n|") :]
         source[0] = OUTSIDE_SIDEBAR + source[0] + toctree(listed_pages(table, "docs/internals"))
-    elif page.startswith("docs/upgrades/"):
-        source[0] = OUTSIDE_SIDEBAR + source[0]
     elif page == "docs/internals/adr/README":
         source[0] += toctree(["0*"])
 

@@ -119,7 +119,7 @@ class Claims(Recipe):
             else:
                 await self.under(program, claim, partial(self._work, program, step, claim, called))
         except holdfast.InvalidArgument as error:
-            # SDK 0.4.0 cannot follow a name to its new group (docs/upgrades/from-0.4-or-earlier.md#while-slots-move).
+            # SDK 0.4.0 cannot follow a name to its new group.
             crossed_move = any(self.watch.exports[slot_of(TENANT, name)] > settled[name] for name in step.names)
             if not (self.plan.old_claims and crossed_move and WRONG_GROUP in str(error)):
                 raise

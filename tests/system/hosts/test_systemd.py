@@ -132,7 +132,7 @@ def test_hosts_of_0_5_0_upgrade_and_change_to_the_shared_settings_without_losing
         (install,) = commands(DEPLOY, "Install")
         for host in HOSTS:
             site.on(host, f"systemctl stop holdfast-node holdfast-router; cd /checkout\n{install}")
-            site.on(host, *commands("docs/upgrades/from-0.5.md", "systemd units"))
+            site.on(host, *commands("docs/operations/upgrading.md", "systemd units"))
             assert_still_held(site, held, tokens)
         assert_secrets_are_separate(site, 1)
         site.run("holdfast upgrade --yes")

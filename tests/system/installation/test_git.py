@@ -1,10 +1,9 @@
-"""The documented commands install the current code and an earlier release from git, and a checkout builds alone."""
+"""The documented commands install the current code from git, and a checkout builds alone."""
 
 from __future__ import annotations
 
 import re
 import sys
-import zipfile
 from pathlib import Path
 from urllib.parse import quote
 
@@ -12,8 +11,7 @@ import pytest
 
 from tests.support.optional import needs
 from tests.support.sources import copy_checkout
-from tests.system.integration.examples import blocks
-from tests.system.released.checkout import RELEASE_0_6, require_commit
+from tests.system.released.checkout import require_commit
 
 from .fresh import ROOT, TIMEOUT_S, Fresh, python_3_11, run
 
@@ -24,14 +22,6 @@ def run_documented(fresh: Fresh, commands: str, **variables: str) -> str:
     """Run commands from a page in ``fresh``, with this repository as their URL."""
     commands = commands.replace("/PATH/TO/CLONE", quote(str(ROOT)))
     return fresh.run("sh", "-c", f"PATH={fresh.bin}:$PATH\n{commands}", **variables)
-
-
-def write_unusable_setuptools(folder: Path) -> None:
-    """Write the wheel of a future setuptools that builds nothing."""
-    with zipfile.ZipFile(folder / "setuptools-999-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("setuptools-999.dist-info/METADATA", "Metadata-Version: 2.1\nName: setuptools\nVersion: 999\n")
-        wheel.writestr("setuptools-999.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
-        wheel.writestr("setuptools-999.dist-info/RECORD", "")
 
 
 @pytest.mark.parametrize("variables", [{}, {"HOLDFAST_COMPILE": "1", "HOLDFAST_PURE_PYTHON": "1"}], ids=str)
@@ -53,18 +43,6 @@ def test_documented_git_command_installs_sdk_and_printed_hint_adds_command_line(
     refusal = fresh.run("sh", "-c", f"! {fresh.bin}/holdfast --help 2>&1")
     fresh.run("sh", "-c", refusal.partition("needs more packages: ")[2])
     assert "Usage" in fresh.run(fresh.bin / "holdfast", "--help")
-
-
-def test_documented_commands_install_earlier_release_although_newest_setuptools_cannot(tmp_path: Path) -> None:
-    require_commit(RELEASE_0_6)
-    fresh = Fresh(tmp_path)
-    write_unusable_setuptools(tmp_path)
-    (commands,) = blocks((ROOT / "docs/upgrades/from-0.6.md").read_text().partition("## Install an")[2], "shell")
-    variables = {"PIP_FIND_LINKS": str(tmp_path), "PIP_NO_CACHE_DIR": "1"}
-    refusal = run_documented(fresh, f"! {commands.splitlines()[-1]} 2>&1", **variables)
-    assert "setuptools.build_meta" in refusal or "No module named 'setuptools'" in refusal
-    run_documented(fresh, commands, **variables)
-    assert fresh.run(fresh.bin / "python", "-c", "import holdfast; print(holdfast.__version__)") == "0.6.0\n"
 
 
 @needs("make", python_3_11)

@@ -40,8 +40,3 @@ def test_manual_lists_the_lower_bounds_of_an_extra(extra: str) -> None:
     (row,) = (line for line in PAGE.read_text().splitlines() if line.startswith(f"| `{extra}` |"))
     listed = dict(re.findall(r"([\w-]+) (\d[\d.]*)", row))
     assert listed == dict(oldest_versions(extra).items() - oldest_versions().items())
-
-
-def test_manual_names_the_setuptools_with_which_the_project_builds() -> None:
-    page = (ROOT / "docs/upgrades/from-0.6.md").read_text()
-    assert f"'{(ROOT / 'build-constraints.txt').read_text().splitlines()[-1]}'" in page
