@@ -68,7 +68,7 @@ class Gathered(Generic[R]):
     responses: dict[RouterRecord, R] = field(default_factory=dict)
     """The response of each router that responded, beginning with this router's own."""
     missing: list[RouterRecord] = field(default_factory=list)
-    """The routers that are down, did not respond in time, or run a release that cannot respond."""
+    """The routers that are down or did not respond in time."""
 
 
 class Peers:
@@ -79,7 +79,7 @@ class Peers:
         host = socket.gethostname() + (f"#{child.number}" if (child := this_child()) else "")
         self.own_record = RouterRecord(identity, host, has_history=True)
         self._relay_connections: dict[int, Connection] = {}
-        """The connections to the nodes that relay messages."""
+        """The connections to the nodes, which relay messages."""
         self._routers_by_node: dict[int, list[RouterRecord]] = {}
         """The routers that each of those nodes has listed."""
         self._listings: Counter[RouterRecord] = Counter()
@@ -125,10 +125,6 @@ class Peers:
             return router.name
         is_ambiguous = is_wildcard(router.address) or sum(each.address == router.address for each in twins) > 1
         return f"{router.name}/{router.identity[:6] if is_ambiguous else router.address.rpartition(':')[0]}"
-
-    def count_unlisted(self, routers: int) -> int:
-        """Return how many of ``routers`` are missing from :meth:`others` because all nodes run an earlier release."""
-        return 0 if self._routers_by_node else routers - 1
 
     def on_change(self, observer: Callable[[], None]) -> None:
         """Call ``observer`` whenever the result of :meth:`others` may have changed."""
@@ -194,7 +190,7 @@ class Peers:
     # From the connections to the nodes.
 
     def node_up(self, node: int, connection: Connection) -> None:
-        """Start using a node that relays messages."""
+        """Start using a node to relay messages."""
         self._relay_connections[node] = connection
         connection.send(Msg.ROUTERS, 0, 0, encode(self.own_record))
 
@@ -289,7 +285,7 @@ class Peers:
             connection.send_now(Msg.ROUTERS, 0, 0, encode(record))
 
     def _receivers(self) -> list[str]:
-        """Return the identities of the other running routers whose release can receive relayed messages."""
+        """Return the identities of the other running routers."""
         return [each.identity for each in self.others() if _is_receiver(each)]
 
     def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, query_id: int, payload: bytes) -> list[str]:
@@ -316,9 +312,9 @@ def _preference(identity: str, node: int) -> bytes:
 
 
 def _is_receiver(record: RouterRecord) -> bool:
-    return record.is_peer and record.state is RouterState.UP
+    return record.state is RouterState.UP
 
 
-def _record_rank(record: RouterRecord) -> tuple[int, bool, bool, bool]:
+def _record_rank(record: RouterRecord) -> tuple[int, bool]:
     """Rank the records that different nodes have of one router. The most complete record of a running router wins."""
-    return record.state, record.is_peer, bool(record.address), record.has_history
+    return record.state, bool(record.address)

@@ -16,7 +16,7 @@ POLL_S: Final = 10.0
 ROUTERS_PER_INTERVAL: Final = 10
 """The number of routers above which the intervals grow, so that the load on the nodes does not."""
 NAMED_TENANTS_MAX: Final = 512
-"""The number of tenants for which nodes of earlier releases are asked, which cannot list the tenants in use."""
+"""The number of tenants for which replicas are asked while a group has no ready leader to list the tenants in use."""
 
 
 class QuotaUse:

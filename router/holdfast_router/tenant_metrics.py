@@ -12,7 +12,6 @@ restart and count the whole value again. Therefore:
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ from msgspec import Struct
 from holdfast_common.protocol.errors import Forbidden, Overloaded
 from holdfast_common.protocol.frames import Reason
 from holdfast_common.protocol.limits import BUSY_RETRY_MS
+from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.protocol.tenants import Principal, Tenant
 from holdfast_common.protocol.usage import ROUTER_FAILURE_CAUSES, GroupUsage, ReportedUsage
 from holdfast_common.servers.telemetry.histogram import Durations
@@ -53,12 +53,12 @@ class _RouterMetrics(Struct, array_like=True, frozen=True):
 
     requests: list[int]
     requests_s: float
-    deadlocks: int = 0
-    current_deadlocks: int = 0
-    uptime_s: float = math.inf
+    deadlocks: int
+    current_deadlocks: int
+    uptime_s: float
 
     def without_counts(self) -> _RouterMetrics:
-        return _RouterMetrics([], 0.0, 0, self.current_deadlocks)
+        return _RouterMetrics([], 0.0, 0, self.current_deadlocks, self.uptime_s)
 
 
 _METRICS_QUERY: Final = Query("tenant metrics", int, _RouterMetrics)
@@ -170,7 +170,7 @@ class TenantMetrics:
             "jobs": recipes is None,
             "meta": router_usage is None,
             "nodes": None in statuses,
-            "routers": bool(routers.missing or self._peers.count_unlisted(self._directory.routers)) or not all_reported,
+            "routers": bool(routers.missing) or not all_reported,
         }
         page.add_by_label("missing", "tenant_metrics_partial", "Whether figures from this source are missing", missing)
         quotas = {quota: getattr(tenant.quotas, quota) for quota in (*USAGE_QUOTAS, "rate")}
@@ -268,10 +268,10 @@ def _add_groups(page: _Page, groups: list[GroupUsage]) -> None:
 
 
 def _handovers(status: Mapping[str, Any], tenant: int) -> Durations:
-    """Return the hand-overs that one node has measured. Nodes of earlier releases do not report their total time."""
-    groups = status["groups"]
-    counts = column_sums(group.get("handovers", {}).get(tenant, ()) for group in groups)
-    return _durations(counts, sum(group.get("handover_s", {}).get(tenant, 0.0) for group in groups))
+    """Return the hand-overs that one node has measured."""
+    groups = [group for group in status["groups"] if group["group"] != META_GROUP]
+    counts = column_sums(group["handovers"].get(tenant, ()) for group in groups)
+    return _durations(counts, sum(group["handover_s"].get(tenant, 0.0) for group in groups))
 
 
 def _durations(counts: list[int], sum_s: float, bounds_s: tuple[float, ...] | None = None) -> Durations:

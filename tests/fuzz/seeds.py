@@ -190,7 +190,7 @@ def seeds() -> dict[str, list[bytes]]:
         "meta": [encode(META)],
         "layout": [encode(arranged.layout)],
         "delta": [encode(messages.MetaDelta(1, 2, (tenant_of(2),), (3,)))],
-        "beat": [encode(messages.MetaHeartbeat(1, 2))],
+        "beat": [encode(messages.MetaHeartbeat(1, 2, 3, 4))],
         "watch": [encode(messages.WatchRequest("a/", True))],
         "watched": [encode(messages.WatchUpdate(True, [LockView("a", 0, 0, [])]))],
         "audit_filter": [encode(changes.AuditFilter("shop", 2, "key", "orders/7", "abcdefghijkl", 1, 2))],

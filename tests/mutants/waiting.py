@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from holdfast.core.lease import GroupClient
-from holdfast_common.protocol.messages import GroupRole
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.sdk.routes import Routes
@@ -20,11 +19,6 @@ def _asks_for_tickets_alone(self: GroupClient) -> None:
         hold.query_ticket()
 
 
-def _tells_the_same_again(self: Groups, groups: list[int]) -> list[GroupRole]:
-    self._announcement_count = -1
-    return _ROLES_AGAIN(self, groups)
-
-
 def _misses_nothing(self: Routes, caller: ClientConnection, group: int) -> None:
     """Forget the events that a client did not receive."""
 
@@ -34,16 +28,12 @@ def _knows_one_way(self: Listener, group: int, caller: InboundConnection, sender
     self._previous_routes[group].clear()
 
 
-_ROLES_AGAIN, _LEARN = Groups.reannounce_roles, Listener._update_routes
+_LEARN = Listener._update_routes
 
 MUTANTS = (
     Mutant(
         "holders are not looked after when events were lost", Promise.ANSWERED,
         patch(GroupClient, "query_tickets", _asks_for_tickets_alone), (_WAITERS,),
-    ),
-    Mutant(
-        "a leader that is heard again looks as before to old clients", Promise.ANSWERED,
-        patch(Groups, "reannounce_roles", _tells_the_same_again), (_WAITERS,),
     ),
     Mutant(
         "a node that had no room for events is not heeded", Promise.ANSWERED,

@@ -1,4 +1,4 @@
-"""The expiry of API keys, from level 6 on.
+"""The expiry of API keys.
 
 Log entries or snapshots store the structs of this module by position. Any change to their fields needs a new level.
 """

@@ -109,5 +109,5 @@ def with_burst(quotas: Mapping[str, int]) -> dict[str, int]:
 
 
 def is_default_burst(burst: int, rate: int, plan: str) -> bool:
-    """Return whether a tenant's burst is the default for its rate or, as in earlier releases, for its plan."""
+    """Return whether a tenant's burst is the default for its rate or, as earlier releases stored it, for its plan."""
     return burst == BURST_PER_RATE * rate or (plan in PLANS and burst == PLANS[plan].quotas.burst)

@@ -98,7 +98,7 @@ class Granted(Held, array_like=True, gc=False):
 
     quiet_ms: int | None = None
     """The time for which the process may use QUIET_RELEASE, counted like ``remaining_ms``, or 0. None means that the
-    agent does not know of the request for quiet grants, because it is an older release or has been reloaded."""
+    agent does not know of the request for quiet grants, because it has been reloaded."""
 
 
 class Release(Struct, array_like=True, gc=False):
@@ -131,7 +131,7 @@ class TracedAcquire(Acquire, array_like=True, gc=False):
 class TracedRelease(Release, array_like=True, gc=False):
     traced: msgspec.Raw = msgspec.Raw()
     loss: Loss | None = None
-    """The loss that the process reports, if it has lost the lock. Agents up to 0.6.0 ignore it."""
+    """The loss that the process reports, if it has lost the lock."""
     renews: bool = True
     """The ``renews`` of the lost lock's acquire, which the agent may have forgotten."""
 

@@ -38,8 +38,8 @@ TO_WAITS: Final = 2
 
 ADMITTED, GRANTS, TIMEOUTS = "admitted", "grants", "timeouts"
 SURCHARGED, UNCHARGED = "surcharged", "uncharged"
-"""The amounts by which a router's charges to the rate were above or below ``ADMITTED``. Routers up to 0.8.0 report
-neither, so their operations count as one each in any sum of points."""
+"""The amounts by which a router's charges to the rate were above or below ``ADMITTED``. Points that releases up to
+0.8.0 stored have neither, so their operations count as one each in any sum of points."""
 REFUSED, LOST, DROPPED = "refused.", "lost.", "dropped."
 """The prefixes of the counts by cause, by ``Reason`` and by :class:`RecordKind`, each in lower case."""
 REQUEST, WAIT, HOLD = "request", "wait", "hold"
@@ -60,7 +60,7 @@ class Point(Struct, array_like=True, omit_defaults=True):
     """The highest use of the quotas. In a report, it is the use in the source's groups at the end of the round."""
     contended: dict[str, Contention] = {}
     peak_rate: float = 0
-    """The highest charge per second in one round, over all routers. Recorders set it, but not in 0.7.0."""
+    """The highest charge per second in one round, over all routers. Recorders set it. Points of 0.7.0 lack it."""
 
     def add(self, other: Point) -> None:
         """Add the activity of another period or source."""
@@ -163,7 +163,7 @@ class Span(Struct, array_like=True, frozen=True):
     is_final: bool = False
     """Whether the source has shut down."""
     silent: tuple[str, ...] = ()
-    """The kinds of running servers that send no reports, because they run an earlier release."""
+    """The kinds of running servers that were too old to send reports. Only stored spans have any."""
 
 
 class Report(Struct, array_like=True, frozen=True):
@@ -271,8 +271,7 @@ class FindPoints(Query, array_like=True, frozen=True, tag=7):
     prefix: str = ""
     """The prefix of the contended names."""
     all_tenants: bool = False
-    """Whether to read a page of all tenants' counts instead, in the steps of one tier. Earlier releases ignore this,
-    and read the owner's points."""
+    """Whether to read a page of all tenants' counts instead, in the steps of one tier."""
 
 
 class Gap(Struct, array_like=True, frozen=True):
@@ -298,8 +297,8 @@ class Series(Struct, array_like=True, frozen=True):
     gaps: list[Gap]
     through_ms: int
     """The end of the latest round, or 0 if the sources have stopped reporting."""
-    peak_rate: float | None = None
-    """The highest charge per second in the steps, or None from a recorder of 0.7.0."""
+    peak_rate: float = 0
+    """The highest charge per second in the steps."""
     tenants: list[tuple[Owner, dict[str, int]]] | None = None
     """Each active tenant's counts in the steps, or None unless the recorder has read all tenants."""
     next_ms: int = 0

@@ -55,7 +55,7 @@ class Msg(enum.IntEnum):
     of tenant numbers, and each shard group in the response then includes those tenants' ``usage``."""
     PING = 12
     PONG = 13
-    """The response to PING. A router of level 6 sends an SDK the ``list[int]`` of the groups that it cannot serve.
+    """The response to PING. A router sends an SDK the ``list[int]`` of the groups that it cannot serve.
     A node sends another node its clocks' times, which this package does not interpret."""
     PEER = 14
     """Node to node: a bundle of Raft messages, which this package does not interpret."""
@@ -84,7 +84,7 @@ class Msg(enum.IntEnum):
     TIMES = 23
     """Leader to router, before ANSWERS to a traced group request: ``protocol.tracing.LeaderTimes``."""
     TENANT_IDS = 24
-    """Balancer to node, from level 4 on: ``dict[int, str]``, the ids of all tenants by number, for metrics."""
+    """Balancer to node: ``dict[int, str]``, the ids of all tenants by number, for metrics."""
     ROUTERS = 25
     """Router to node: its own ``protocol.relay.RouterRecord``. Node to router: a list of all of them."""
     RELAY = 26
@@ -93,16 +93,16 @@ class Msg(enum.IntEnum):
     """SDK to router, if its WELCOME has ``counts_refusals``: the number of operations that the client has rejected
     itself, by cause. There is no response."""
     SURVEY = 28
-    """Controller to a node that supports level 5, with an empty body. The response is a SURVEY with the node's report,
+    """Controller to node, with an empty body. The response is a SURVEY with the node's report,
     which this package does not interpret."""
     STEPS = 29
-    """Controller to the same nodes: the steps that it has chosen, which this package does not interpret."""
+    """Controller to node: the steps that it has chosen, which this package does not interpret."""
     WAITS = 30
     """SDK to router, if its WELCOME has ``finds_deadlocks``: :class:`holdfast_common.protocol.deadlocks.WaitReport`."""
     DEADLOCK = 31
     """Router to an SDK that has sent WAITS: :class:`holdfast_common.protocol.deadlocks.DeadlockNotice`."""
     BACKUP = 32
-    """Router to a node that supports level 5: a request for a snapshot. The response is also a BACKUP
+    """Router to node: a request for a snapshot. The response is also a BACKUP
     (``holdfast_common.protocol.admin.backup``)."""
     JOIN = 33
     """Newcomer to any node, and that node to the meta group's leader, instead of HELLO. The response is also a JOIN.
@@ -113,9 +113,9 @@ class Msg(enum.IntEnum):
     MEMBERS = 40
     """Node to node and node to router, at every change: :class:`holdfast_common.servers.address_book.Addresses`."""
     WRITES = 41
-    """Node to node, from level 5 on: ``dict[str, int]``, the last synced write number of each identity."""
+    """Node to node: ``dict[str, int]``, the last synced write number of each identity."""
     TO_NODE = 42
-    """Router to node, and that node to another: a segment of a tunnel. Both nodes must support level 6."""
+    """Router to node, and that node to another: a segment of a tunnel."""
     TO_ROUTER = 43
     """A segment of a tunnel in the opposite direction."""
     ELIGIBILITY = 44
@@ -131,14 +131,14 @@ class Msg(enum.IntEnum):
     FALLBACK = 48
     """Agent to SDK, before a tunnel's WELCOME, if the agent prefers other routers. The header's group counts them."""
     HISTORY = 49
-    """Router to a node whose WELCOME has ``history_round_ms``: a request of ``protocol.history``. The response
+    """Router to node: a request of ``protocol.history``. The response
     is also a HISTORY. With id 0, a stopping node sends a report to the router that last took its reports."""
     PAUSED = 50
-    """Node to a node that supports level 8: ``list[int]``, the tenants for whose growth the sender has no memory."""
+    """Node to node: ``list[int]``, the tenants for whose growth the sender has no memory."""
     REBALANCE = 51
     """Router to an SDK whose HELLO has ``rebalances``, with an empty body: another router has started or returned."""
     BUSY = 52
-    """Node to router, with an empty body: the node is short of CPU time. Routers of earlier releases ignore it."""
+    """Node to router, with an empty body: the node is short of CPU time."""
 
 
 # The values are sent between releases. Never change one.
@@ -166,7 +166,7 @@ class Hello(Struct, array_like=True):
     node: int = 0
     identity: str = ""
     agent: str = ""
-    """The client's software, such as ``holdfast-python/0.9.0``. Releases up to 0.8.0 send only the name."""
+    """The client's software, such as ``holdfast-python/0.11.0``."""
     levels: tuple[int, int] = (1, 1)
     """The oldest and newest level that the sending server supports (``holdfast_common.protocol.levels``)."""
     wall_ms: int = 0
@@ -176,7 +176,7 @@ class Hello(Struct, array_like=True):
     to: int = 0
     """The node that the sending server wants to reach, or 0 for any. Another node sends WELCOME and disconnects."""
     address: str = ""
-    """The sending node's own address. A node that sets it accepts MEMBERS messages."""
+    """The sending node's own address."""
     address_version: int = 0
     writes: bytes = b""
     """The body of a WRITES message, with the numbers of the two nodes only."""
@@ -189,7 +189,7 @@ class Hello(Struct, array_like=True):
     rebalances: bool = False
     """Whether the client accepts REBALANCE messages."""
     admin_version: str = ""
-    """The version of an administration client. Released routers recognize one only if ``agent`` is exactly "admin"."""
+    """The version of an administration client. Its ``agent`` is exactly "admin"."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "key")
@@ -214,20 +214,19 @@ class Welcome(Struct, array_like=True):
     counts_refusals: bool = False
     """Whether the router accepts REJECTED messages."""
     members: bytes = b""
-    """The body of a MEMBERS message. A node that sets it accepts such messages."""
+    """The body of a MEMBERS message. Only nodes set it."""
     writes: bytes = b""
     """As in :class:`Hello`."""
     history_round_ms: int = 0
-    """The interval between the node's reports to the history. Only a node that sets it accepts HISTORY messages."""
+    """The interval between the node's reports to the history."""
     keeps_history: bool = False
     """Whether the node runs a recorder while it has a replica of the meta group."""
     restored_ms: int = 0
     """The time of the restore that formed the cluster, or 0. Only nodes set it."""
     tenant_id: str = ""
-    """The tenant's id, which an agent adds to its spans. Routers send it from 0.7.0 on."""
+    """The tenant's id, which an agent adds to its spans."""
     requests_max: int = 128
-    """The number of a client's requests in flight from which the router rejects batches for slow groups. The default is
-    the limit of the routers up to 0.7.0, which do not send it."""
+    """The number of a client's requests in flight from which the router rejects batches for slow groups."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "signing_key")
@@ -373,7 +372,7 @@ class MetaDelta(Struct, array_like=True, frozen=True):
     confirmed: bool = False
     """Whether the sender has followed a leader of the meta group since it started. Until then it has only its last
     snapshot, in which revoked keys may still be valid. A follower repeats this every second in a delta without
-    changes, which routers of earlier releases ignore."""
+    changes."""
     key_expiries: dict[str, KeyExpiry] = msgspec.field(default_factory=dict)
     """The expiries of all keys of the changed tenants, by key id."""
     added_pools: tuple[PoolRecord, ...] = ()
@@ -386,9 +385,9 @@ class MetaHeartbeat(Struct, array_like=True, frozen=True):
     version: int
     routers: int
     """The number of distinct router processes that are connected to that leader."""
-    wall_ms: int = 0
-    """The leader's Unix time, unless other machines have outvoted its clock, or 0 from an earlier release."""
-    median_wall_ms: int = 0
+    wall_ms: int
+    """The leader's Unix time, unless other machines have outvoted its clock."""
+    median_wall_ms: int
     """The median of the nodes' Unix times."""
 
 

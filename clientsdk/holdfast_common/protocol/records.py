@@ -44,7 +44,7 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     """The name that the holder held, if it is not the record's."""
     trace_id: str = ""
     group: int = 0
-    """The group in which a hold was lost. Nodes of 0.7.0 omit it."""
+    """The group in which a hold was lost. Records of 0.7.0 lack it."""
 
 
 class StoredSpan(Struct, array_like=True, frozen=True, gc=False):

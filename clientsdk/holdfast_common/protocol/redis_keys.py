@@ -32,7 +32,7 @@ class KeyType(enum.IntEnum):
 TYPE_NAMES: Final[dict[int, str]] = {KeyType.STRING: "string", KeyType.SORTED_SET: "zset"}
 """The names that Redis has for the types of keys."""
 HASH_PREFIX: Final = b"hash"
-"""The start of the value of a ``SORTED_SET`` key that holds a hash. Routers of 0.5.0 refuse to read it as a set."""
+"""The start of the value of a ``SORTED_SET`` key that holds a hash."""
 
 
 def redis_type_name(key_type: int, value: bytes) -> str:

@@ -39,9 +39,8 @@ class RouterRecord(Struct, array_like=True, frozen=True):
     """The address on which the router listens for SDKs, or an empty string if that is not known."""
     state: RouterState = RouterState.UP
     is_peer: bool = True
-    """Whether the router takes part in the exchange. Routers of releases before 0.5.0 do not."""
     has_history: bool = False
-    """Whether the router reports to the history. Nodes of releases before 0.7.0 drop this field."""
+    """Routers set this field and ``is_peer``, because servers of 0.11.0 leave out a router without them."""
 
     @property
     def name(self) -> str:

@@ -1,7 +1,6 @@
 """Trace context on the wire (``docs/internals/protocol.md``, Trace context).
 
-Only sampled operations have one. It follows the batch as a trailing field, which older releases skip and which is never
-written to the log.
+Only sampled operations have one. It follows the batch as a trailing field, which is never written to the log.
 
 The structs are sent by position, also between releases. Only append fields, each with a default.
 """

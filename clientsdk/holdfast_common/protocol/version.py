@@ -29,4 +29,4 @@ def split_software(agent: str) -> tuple[str, str]:
     name, _, version = agent.partition("/")
     if name not in (SDK, AGENT, ADMIN):
         return agent, ""
-    return name, version[:VERSION_CHARS_MAX] or "0.8 or earlier"
+    return name, version[:VERSION_CHARS_MAX]

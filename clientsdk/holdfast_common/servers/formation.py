@@ -44,7 +44,7 @@ class _Named(msgspec.Struct, frozen=True, kw_only=True):
     """A base class, so that the optional field does not come before the required fields of subclasses."""
 
     chosen_name: str | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="name")
-    """The name that the operator chose. Without one, the file is the same as that of earlier releases."""
+    """The name that the operator chose. The file omits it if there is none."""
 
 
 class FormationFile(_Named, frozen=True):

@@ -166,7 +166,7 @@ class Outbox:
     def _count_dropped(self, tenant: int, kind: int) -> None:
         self._dropped[tenant, kind] = self._dropped.get((tenant, kind), 0) + 1
 
-    def end_round(self, to_ms: int, round_ms: int, *, is_final: bool = False, silent: tuple[str, ...] = ()) -> None:
+    def end_round(self, to_ms: int, round_ms: int, *, is_final: bool = False) -> None:
         """Queue the report of the round that has ended at ``to_ms``."""
         records = self._take_records()
         for (tenant, kind), count in self._dropped.items():
@@ -174,7 +174,7 @@ class Outbox:
         self._number += 1
         from_ms = min(self._from_ms, to_ms - 1)  # The clock may have been set back.
         number = self._number
-        span = Span(self._source, self._started_ms, number, number, from_ms, to_ms, round_ms, is_final, silent)
+        span = Span(self._source, self._started_ms, number, number, from_ms, to_ms, round_ms, is_final)
         self.reports.add(encode(Report(span, self._points, records)))
         self._from_ms, self._points, self._dropped, self._step_ms = to_ms + self._step_ms, {}, {}, 0
 

@@ -129,11 +129,9 @@ class MetaLeader:
         """Learn the addresses of the other nodes. Raise :class:`Unavailable` unless the node leads."""
         welcome, roles = link.welcome, decode_roles(await link.receive(Msg.ROLES))
         self._has_reached_node = True
-        if welcome.members:
+        if welcome.members:  # A node that is too old for routers sends none.
             known = decode_addresses(welcome.members)
             addresses = known.logged | {node: report.address for node, report in known.reported.items()}
             self._addresses |= dict.fromkeys(addresses.values())
-        elif Msg.META in link.bodies:
-            self._addresses |= dict.fromkeys(node.address for node in decode_meta(link.bodies[Msg.META]).nodes)
         if not any(role.group == META_GROUP and role.node == welcome.node and role.ready for role in roles):
             raise Unavailable(f"node {welcome.node} is not the leader")

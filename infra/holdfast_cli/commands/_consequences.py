@@ -48,7 +48,7 @@ def describe_moves(state: ClusterInfo, pool: str, count: int) -> Iterator[str]:
     total = sum(surplus for _, surplus in sources)
     summary = f"{pluralize(total, 'slot')} must move"
     if uncounted := [group.group for group, _ in sources if group.pinned_slots is None]:
-        yield f"{summary}. Pinned slots cannot be counted: group {uncounted[0]} has no leader or runs an older release."
+        yield f"{summary}. Pinned slots cannot be counted: group {uncounted[0]} has no leader that responds."
         return
     pinned = sum(group.pinned_slots or 0 for group, _ in sources)
     blocked = sum(max(surplus - group.slots + (group.pinned_slots or 0), 0) for group, surplus in sources)

@@ -186,7 +186,7 @@ def audit(
 
 
 def _audit_row(record: dict[str, Any]) -> tuple[object, ...]:
-    actor, owner = record["actor"], record.get("target_tenant")  # Routers before 0.7.0 do not send it.
+    actor, owner = record["actor"], record["target_tenant"]
     change = format_changes(_with_readable_times(record["before"]), _with_readable_times(record["after"]))
     return (
         record["seq"], format_time(record["when_ms"]), actor["tenant"], actor["key_name"], record["address"],

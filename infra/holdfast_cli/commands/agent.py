@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -322,9 +321,9 @@ def status(listen: Listen = None, as_json: Json = False) -> None:
         key["here"] = f"{key['granted_here'] / key['granted']:.0%}" if key["granted"] else "-"
         key["connected"] = "yes" if key["connected"] else f"no: {key.pop('trouble')}"
     tables = dict(STATUS_COLUMNS)
-    if sys.stdout.isatty():  # Scripts rely on the released columns.
+    if sys.stdout.isatty():  # Scripts rely on the other columns.
         tables["processes"] += ("version",)
-        for process, version in zip_longest(report["processes"], report.get("process_versions", ())):
+        for process, version in zip(report["processes"], report["process_versions"], strict=True):
             process["version"] = version or "unknown"
     for table, columns in tables.items():
         print_rows(columns, [[row[column] for column in columns] for row in report[table]])

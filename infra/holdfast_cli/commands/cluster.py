@@ -19,7 +19,7 @@ from holdfast_cli.integers import integer
 from holdfast_cli.output import Json, format_duration, format_time, note, pluralize, print_json, print_rows, printable
 from holdfast_common.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, PoolInfo, SetCluster, Waiting
 from holdfast_common.protocol.admin.validation import normalize_pool_name
-from holdfast_common.protocol.errors import Conflict, NotFound
+from holdfast_common.protocol.errors import NotFound
 from holdfast_common.protocol.layout import REPLICA_COUNTS
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import META_GROUP
@@ -203,14 +203,11 @@ def _check_change(wanted: SetCluster) -> None:
 
 
 async def _fetch_before(admin: Admin, wanted: SetCluster) -> ClusterInfo:
-    """Return the state that a change starts from, with the pinned slots if they matter and the router counts them."""
+    """Return the state that a change starts from, with the pinned slots if they matter."""
     if names := {wanted.pool, wanted.new_tenant_pool} - {None}:
         for name in names - {each.name for each in await admin.pools()}:
             raise NotFound(f"there is no pool {name}: 'holdfast pool list' lists the pools")
-    try:
-        return await admin.cluster(count_pinned=wanted.groups is not None)
-    except Conflict:
-        return await admin.cluster()
+    return await admin.cluster(count_pinned=wanted.groups is not None)
 
 
 def apply_change(

@@ -191,8 +191,7 @@ async def _recover(leader: MetaLeader, key: ApiKey) -> None:
 async def _store_key(leader: MetaLeader, operator: str, lost_key: ApiKey, key: ApiKey) -> None:
     """Create ``key`` on behalf of the key ``lost_key``.
 
-    A router may make a change on behalf of any key, at every level. An action that needed a new level would not help an
-    operator who has lost the key before the upgrade, because ``holdfast upgrade`` requires that key.
+    A router may make a change on behalf of any key, so this also works on nodes whose level is too low for routers.
     """
 
     def change(actor: str, action: Action) -> Change:

@@ -11,8 +11,7 @@ from .admin import ask
 
 WARNING = (
     "You cannot roll back this step.\n"
-    "After the upgrade, nodes and routers of older releases can no longer join the cluster.\n"
-    "Fencing tokens rise to about 2*10^14: columns that store them need 64 bits."
+    "After the upgrade, nodes and routers of older releases can no longer join the cluster."
 )
 
 

@@ -86,7 +86,7 @@ async def ordered_locks(
 async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> tuple[list[_RankedLock], bool]:
     """Return a group's first locks, and whether all its names were scanned.
 
-    The ranking is applied here too, because it spans several reads and because older nodes return every lock.
+    The ranking is applied here too, because it spans several reads.
     """
     after = ranking.after
     best: list[_RankedLock] = []
@@ -100,7 +100,7 @@ async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> 
                 best.append(_RankedLock(view.name, view.name, group, view))
             elif view.holders:
                 holder = view.holders[0]
-                since = 0 if page.clock_ms is None else page.clock_ms - holder.held_ms
+                since = page.clock_ms - holder.held_ms
                 best.append(_RankedLock((since, holder.token), now_ms - holder.held_ms, group, view))
         best = sorted((row for row in best if after is None or row.rank > after), key=lambda row: row.rank)
         del best[ranking.count :]

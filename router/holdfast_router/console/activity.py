@@ -130,7 +130,7 @@ def _chart(
     steps = [by_time.get(at_ms) for at_ms in times]
     gaps = gaps_of(series)
     charges = {step.at_ms: history.rate_charge(step.point.counts) for step in series.steps}
-    # The peak of a recorder of 0.8.0 counts only operations, so it can be below the mean charge of a step.
+    # A peak that 0.8.0 stored counts only operations, so it can be below the mean charge of a step.
     highest_mean = 1000 * max(charges.values(), default=0) / series.step_ms
 
     def column(value: Callable[[StatsPoint], T | None]) -> list[T | None]:
@@ -159,7 +159,7 @@ def _chart(
         contended=contended_of(series),
         gaps=gaps,
         note=note,
-        peak_rate=None if series.peak_rate is None else max(series.peak_rate, highest_mean),
+        peak_rate=max(series.peak_rate, highest_mean),
     )
 
 

@@ -8,7 +8,6 @@ from time import monotonic
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.process_info import unpack_process
@@ -49,9 +48,8 @@ class ConnectionView(Struct, frozen=True):
     in_flight: int
     paused: bool
     """Whether the router has stopped reading from the connection."""
-    version: str | None = None
-    """The version of an SDK or agent, which is empty for other clients. Routers of 0.8.0 or earlier omit it, and a
-    :class:`ConnectionList` then has an empty one."""
+    version: str = ""
+    """The version of an SDK or agent, which is empty for other clients."""
 
 
 class ConnectionList(Struct, frozen=True):
@@ -59,8 +57,6 @@ class ConnectionList(Struct, frozen=True):
     total: int
     """The number of matching connections, including those beyond the limit."""
     coverage: Coverage
-    has_old_router: bool = False
-    """Whether a router that reports no versions has matching connections."""
 
 
 class _Search(Struct, frozen=True):
@@ -108,9 +104,8 @@ class ClusterConnections:
         results = gathered.responses.values()
         self._routers.charge_rows(viewer.tenant, max(each.looked_at for each in results))
         views = [view for each in results for view in each.connections]
-        page = [replace(view, version=view.version or "") for view in _sort_and_limit(views, query)]
         total, coverage = sum(each.total for each in results), self._routers.coverage(gathered, operator)
-        return ConnectionList(page, total, coverage, any(view.version is None for view in views))
+        return ConnectionList(_sort_and_limit(views, query), total, coverage)
 
     def _search_local(self, search: _Search) -> _SearchResult:
         text, views = search.query.text.casefold(), list(self._views(search))

@@ -30,18 +30,16 @@ class Coverage(Struct, frozen=True):
 
     responded: int
     missing: int
-    """The number of routers that are down, did not respond in time, or run a release that cannot respond."""
+    """The number of routers that are down or did not respond in time."""
     names: list[str]
     """The names of the missing routers, as far as they are known. Only the operator sees them."""
 
 
 class Routers:
-    """The cluster's routers. ``live`` returns their number as the meta group counts it, which is known even if the
-    nodes relay no messages."""
+    """The cluster's routers, as the console counts and names them, and the tenants' budgets for querying them."""
 
-    def __init__(self, peers: Peers, live: Callable[[], int], clock: Callable[[], float]) -> None:
+    def __init__(self, peers: Peers, clock: Callable[[], float]) -> None:
         self.peers = peers
-        self._live_count = live
         self._clock = clock
         self._buckets: dict[int, TokenBucket] = {}
 
@@ -52,17 +50,15 @@ class Routers:
 
     def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
         """Count the routers that did and did not respond to a query. Only the operator gets the missing names."""
-        missing = len(gathered.missing) + self.peers.count_unlisted(self._live_count())
         names = [self.peers.name_of(router) for router in gathered.missing if operator]
-        return Coverage(len(gathered.responses), missing, names)
+        return Coverage(len(gathered.responses), len(gathered.missing), names)
 
     def history_coverage(self, operator: bool) -> Coverage:
         """Count the routers that do and do not report to the history at present."""
         others = self.peers.others()
-        silent = [each for each in others if each.state is not RouterState.UP or not each.has_history]
-        missing = len(silent) + self.peers.count_unlisted(self._live_count())
+        silent = [each for each in others if each.state is not RouterState.UP]
         names = [self.peers.name_of(router) for router in silent if operator]
-        return Coverage(1 + len(others) - len(silent), missing, names)
+        return Coverage(1 + len(others) - len(silent), len(silent), names)
 
     def charge(self, tenant: int) -> None:
         """Count one query to all routers, or raise :class:`Throttled`. The operator is exempt."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from heapq import nlargest
 from importlib import resources
 from time import monotonic
 from typing import Annotated, Final
@@ -54,10 +53,9 @@ from .traces import ClusterTraces, TraceQuery
 from .usage_csv import download_days
 
 SCAN_PAGES_MAX: Final = 10
-"""The number of lock list pages that one request scans for waiters or elections."""
+"""The number of lock list pages that one request scans for elections or gates."""
 SCAN_S: Final = 8.0
 """The time after which such a scan starts no further page. The browser waits 20 s."""
-MOST_AWAITED_LOCKS_MAX: Final = 50
 RECIPES_PER_PAGE: Final = 200
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
@@ -99,11 +97,8 @@ class _DaysQuery(_TenantQuery, frozen=True, kw_only=True):
     until_ms: Until = 0
 
 
-class _PrefixQuery(_TenantQuery, frozen=True, kw_only=True):
+class _RecipeQuery(_TenantQuery, frozen=True, kw_only=True):
     prefix: Prefix = ""
-
-
-class _RecipeQuery(_PrefixQuery, frozen=True, kw_only=True):
     kind: Recipe
     cursor: Annotated[str, Meta(max_length=4096)] = ""
     troubled: bool = False
@@ -177,7 +172,7 @@ class Console:
         self._status = status
         self._health = Health()
         self._activity = activity
-        self._routers = Routers(peers, lambda: directory.routers, monotonic)
+        self._routers = Routers(peers, monotonic)
         self._all_traces = traces
         self._incidents = incidents
         self._all_connections = ClusterConnections(
@@ -199,7 +194,6 @@ class Console:
         yield "POST", f"{PATH}/session", self._create_session
         yield "DELETE", f"{PATH}/session", self._delete_session
         yield "GET", f"{PATH}/activity", self._get_activity
-        yield "GET", f"{PATH}/awaited", self._get_awaited
         yield "GET", f"{PATH}/traces", self._get_traces
         yield "GET", f"{PATH}/losses", partial(self._get_records, ListLosses)
         yield "GET", f"{PATH}/timeouts", partial(self._get_records, ListTimeouts)
@@ -267,16 +261,6 @@ class Console:
         days = ListUsageDays(query.tenant, query.since_ms, query.until_ms)
         return await download_days(self._operations, caller, days)
 
-    async def _get_awaited(self, request: Request) -> ASGIApp:
-        """Return the locks with the most waiters from the first pages of the lock list. This is the fallback for
-        clusters that do not sample contention."""
-        caller, query = self.caller(request), read_query(request, _PrefixQuery)
-        locks, cursor = await self._scan(caller, query, "")
-        top_locks = nlargest(
-            MOST_AWAITED_LOCKS_MAX, (lock for lock in locks if lock.waiters), key=lambda lock: lock.waiters
-        )
-        return json_of({"locks": top_locks, "looked_at": len(locks), "whole": not cursor})
-
     async def _get_recipes(self, request: Request) -> ASGIApp:
         """Return a page of jobs or queues, or the locks in the next pages of the lock list that may be elections."""
         caller, query = self.caller(request), read_query(request, _RecipeQuery)
@@ -298,7 +282,7 @@ class Console:
         )
         return json_of(jobs_response(jobs, tenant))
 
-    async def _scan(self, caller: Caller, query: _PrefixQuery, cursor: str) -> tuple[list[admin.LockDetail], str]:
+    async def _scan(self, caller: Caller, query: _RecipeQuery, cursor: str) -> tuple[list[admin.LockDetail], str]:
         """Return the next pages of the lock list, and the cursor after them. Each page is charged."""
         locks: list[admin.LockDetail] = []
         deadline = monotonic() + SCAN_S

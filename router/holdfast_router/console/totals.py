@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from holdfast_common.protocol import history
 from holdfast_common.protocol.admin.history import HistoryGap, Since, Until, resolve_range
-from holdfast_common.protocol.errors import Conflict
 from holdfast_common.protocol.history import FindPoints, Series
 from holdfast_common.protocol.tenants import OPERATOR
 
@@ -59,8 +58,7 @@ async def read_totals(recorders: Recorders, directory: Directory, query: TotalsQ
     since_ms, until_ms = resolve_range(query.since_ms, query.until_ms, now_ms, DEFAULT_RANGE_MS)
     step_ms = min(query.step_ms or (until_ms - since_ms) // STEPS_MAX, STEP_MS_MAX)
     series = await recorders.query(FindPoints(CALLER, (OPERATOR, 0), since_ms, until_ms, step_ms, "", True), Series)
-    if series.tenants is None:
-        raise Conflict("a node runs an earlier release, which cannot sum the history of all tenants: upgrade the nodes")
+    assert series.tenants is not None, "the query asked for all tenants"
     tenants = {}
     for index, ((number, created_ms), counts) in enumerate(series.tenants):
         if index % TENANTS_PER_TURN == 0:

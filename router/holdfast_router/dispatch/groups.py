@@ -58,7 +58,6 @@ class Groups:
         """The leader of each group, as last announced to callers."""
         self._reported_roles: dict[int, dict[int, GroupRole]] = {}
         """The role that each connected node last reported, by node and group."""
-        self._announcement_count = 0
         self._turn_end = turn_end()
         self._scheduled: dict[GroupDispatch, None] = {}
         """The groups to process after all messages of the current event loop iteration have been read."""
@@ -122,15 +121,10 @@ class Groups:
 
         The announcement makes callers ask for the state of their waiting acquires. Groups without a leader are omitted.
         """
-        self._announcement_count += 1
         with_leader = [group for group in groups if self._dispatches[group].leader]
         for group in with_leader:
             dispatch = self._dispatches[group]
-            # SDK 0.1.0 queries its tickets only when the term or the node has changed, so the term is raised
-            # artificially.
-            self._roles[group] = GroupRole(
-                group, dispatch.term + self._announcement_count, dispatch.leader, True, dispatch.level
-            )
+            self._roles[group] = GroupRole(group, dispatch.term, dispatch.leader, True, dispatch.level)
         return [self._roles[group] for group in with_leader]
 
     # From callers.

@@ -91,7 +91,7 @@ class Copier:
             everything = merge_marks(state.marks for state in states.values())
             is_far_behind = count_missing(marks, everything) > FIRST_KINDS_SHARE * sum(everything.values())
             if is_far_behind and target not in self._has_first_kinds:
-                await self._store(target, self._first_records(sources))  # Release 0.7.0 rejects this.
+                await self._store(target, self._first_records(sources))
                 self._has_first_kinds.add(target)
             for source in sorted(sources, key=lambda node: -sum(sources[node].bytes_by_kind.values())):
                 for writer, through in sorted(sources[source].marks.items()):

@@ -49,7 +49,7 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
     to_ms: Count | None = None
     count: Count = 1
     downtimes: tuple[Downtime, ...] = ()
-    """The outages that the event stands for. Routers of 0.7.0 omit them."""
+    """The outages that the event stands for. Events that 0.7.0 stored have none."""
 
 
 class Episode(Struct, array_like=True, frozen=True):

@@ -203,7 +203,7 @@ def _latest_versions(versions: Iterable[Event], state: State | None) -> list[Eve
 
 
 def _downtimes_of(event: Event) -> list[Downtime]:
-    """Return an event's downtimes. None outlasts it, even if a courier of 0.7.0 has ended it."""
+    """Return an event's downtimes. None outlasts it, even if 0.7.0 has stored its end."""
     return [replace(each, to_ms=each.to_ms or event.to_ms) for each in event.downtimes]
 
 

@@ -90,8 +90,7 @@ class Recorders:
         self, node: int, target: int, body: bytes, result: type[T], timeout_s: float = HISTORY_RESPONSE_S
     ) -> T:
         """Send a HISTORY message, and return its result. Raise :class:`HistoryFailed`."""
-        # A node of an earlier release would close the connection.
-        if node not in self._nodes.live or not self._nodes.welcomes[node].history_round_ms:
+        if node not in self._nodes.live:
             raise HistoryFailed(Failure.REJECTED, "its node is not connected")
         try:
             reply = decode_reply(await self._nodes.ask(node, Msg.HISTORY, target, body, timeout_s))
@@ -159,7 +158,7 @@ class Recorders:
 
     async def _query(self, body: bytes, result: type[T]) -> T:
         if not any(welcome.keeps_history for welcome in self._nodes.welcomes.values()):
-            raise Conflict("this cluster keeps no history: its nodes have history-size 0, or run an earlier release")
+            raise Conflict("this cluster keeps no history: its nodes have history-size 0")
         if not self.working:
             await self.probe()
         reason = "no node with a recorder is connected"

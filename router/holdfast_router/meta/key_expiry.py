@@ -20,7 +20,7 @@ class ClusterClock:
     """Provides a Unix time that no single wrong clock can move by more than ``CLOCK_TOLERANCE_MS``.
 
     It compares the router's wall clock, that of the meta group's leader, and the median of the nodes' clocks. The
-    median alone would not do: it cannot decide between two machines, and in earlier releases it misses corrections.
+    median alone would not do, because it cannot decide between two machines.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
@@ -37,8 +37,6 @@ class ClusterClock:
         The first heartbeats after a long silence can only set the clock forward. The router itself may have been
         paused, and their times would then be too early by the length of the pause.
         """
-        if not beat.wall_ms:
-            return
         arrived_ms = self._monotonic() * 1000
         if arrived_ms - self._arrived_ms > CLOCK_TOLERANCE_MS:
             self._backlog_until_ms = arrived_ms + CLOCK_TOLERANCE_MS

@@ -41,12 +41,6 @@ def is_needed_for_renewal(batch: OperationBatch) -> bool:
     return _HOLDS in batch.kinds
 
 
-def only_withdraws_offers(batch: OperationBatch) -> bool:
-    """Return whether the batch contains only WITHDRAW operations without a token. SDK 0.4.0 sends these as priority
-    operations."""
-    return batch.kinds.count(_WITHDRAW) == len(batch.kinds) and not any(batch.tokens)
-
-
 def results_of(batch: OperationBatch, encoded: bytes) -> tuple[list[int], int]:
     """Return the result of each operation, and the cost of the rows that the batch's reads scanned."""
     answers = decode_answers(encoded)

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind
-from holdfast_common.protocol.messages import MetaHeartbeat, Msg
+from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin import audit
@@ -18,6 +18,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta.directory import Directory
 from holdfast_router.peers import Peers
 from holdfast_router.sdk.connection import ClientConnection
+from tests.router.heartbeats import heartbeat
 from tests.shard.machine.driver import Op, section
 from tests.support.tenants import meta_of
 
@@ -28,7 +29,7 @@ class Router:
     def __init__(self) -> None:
         directory = Directory(lambda: 0.0)
         directory.apply_record(meta_of())
-        directory.on_beat(MetaHeartbeat(1, 1))
+        directory.on_beat(heartbeat())
         self.submitted: list[int] = []
         self.told: asyncio.Queue[Outcome] = asyncio.Queue()
         self.auditor = Auditor(

@@ -10,7 +10,6 @@ import pytest
 from holdfast.errors import Overloaded
 from holdfast_common.protocol.admin.requests import AuditList, ListAudit
 from holdfast_common.protocol.changes import AuditFilter, AuditPage
-from holdfast_common.protocol.messages import MetaHeartbeat
 from holdfast_common.protocol.tenants import OPERATOR, KeyRole, Principal
 from holdfast_router.admin import service
 from holdfast_router.admin.locks import LockAdmin
@@ -18,6 +17,7 @@ from holdfast_router.admin.service import Administration
 from holdfast_router.admission.limiter import AdminLimiter
 from holdfast_router.meta.client import MetadataClient
 from holdfast_router.meta.directory import Directory
+from tests.router.heartbeats import heartbeat
 from tests.support.tenants import meta_of
 
 TENANT, OPERATOR_ADMIN = (Principal(tenant, "key", KeyRole.ADMIN) for tenant in (1, OPERATOR))
@@ -38,7 +38,7 @@ async def test_requests_above_limit_are_rejected_except_for_operator(monkeypatch
     monkeypatch.setattr(service, "REQUESTS_MAX", 2)
     directory, slow = Directory(lambda: 0.0), Slow()
     directory.apply_record(meta_of())
-    directory.on_beat(MetaHeartbeat(1, 1))
+    directory.on_beat(heartbeat())
     admin_limiter = AdminLimiter(directory.quotas, lambda: 0.0)
     asked = Administration(
         directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, None, None, None, None, None

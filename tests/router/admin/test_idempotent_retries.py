@@ -12,7 +12,7 @@ from holdfast_common.protocol.changes import AuditRecord, Note
 from holdfast_common.protocol.errors import Code, Conflict, HoldfastError, NotFound, OutcomeUnknown
 from holdfast_common.protocol.frames import Kind, decode_answer_list, decode_group_request, encode
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
-from holdfast_common.protocol.messages import GroupRecord, MetaHeartbeat, Msg, Refusal
+from holdfast_common.protocol.messages import GroupRecord, Msg, Refusal
 from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin.locks import LockAdmin, PriorStateReader
@@ -20,6 +20,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta.client import InternalCall, InternalClient, MetadataClient
 from holdfast_router.meta.directory import Directory
 from holdfast_shard.machine import MetaMachine, build_entry
+from tests.router.heartbeats import heartbeat
 from tests.shard.machine.driver import Client, Cluster
 from tests.support.tenants import TENANT_KEY, TENANTS, meta_of
 
@@ -57,7 +58,7 @@ class Service:
         loop = asyncio.get_running_loop()
         directory = Directory(loop.time)
         directory.apply_record(self.meta.record)
-        directory.on_beat(MetaHeartbeat(1, 1))
+        directory.on_beat(heartbeat())
         internal = InternalClient(self._submit, loop.time)
         self.metadata.append(MetadataClient(internal, directory, self._draw))
         state_before = PriorStateReader(internal, _groups, _place)

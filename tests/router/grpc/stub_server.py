@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import cast
 
-from holdfast_common.protocol.messages import MetaHeartbeat, MetaRecord
+from holdfast_common.protocol.messages import MetaRecord
 from holdfast_router.grpc import GrpcServer
 from holdfast_router.meta.directory import Directory
 from holdfast_router.operations import Caller, Operations
 from holdfast_router.operations.recent_callers import RecentCallers
 from holdfast_router.operations.requests import Acquire, Done, Get, LockState, Release, Watch
 from holdfast_router.operations.requests import Grant as Granted
+from tests.router.heartbeats import heartbeat
 from tests.support.tenants import meta_of
 
 BUSY = "busy"
@@ -75,7 +76,7 @@ class StubServer:
     def __init__(self) -> None:
         self.directory = Directory(lambda: 0.0)
         self.directory.apply_record(meta_of())
-        self.directory.on_beat(MetaHeartbeat(1, 1))
+        self.directory.on_beat(heartbeat())
         self.failing = Failing(self.directory)
         self.is_ready = True
         self.front = GrpcServer(cast(Operations, self.failing), self.directory, lambda: self.is_ready)

@@ -8,11 +8,12 @@ import msgspec
 import pytest
 
 from holdfast_common.protocol.errors import Forbidden, HoldfastError, Unauthenticated, Unavailable
-from holdfast_common.protocol.messages import MetaDelta, MetaHeartbeat, MetaRecord, delta_between
+from holdfast_common.protocol.messages import MetaDelta, MetaRecord, delta_between
 from holdfast_common.protocol.security.api_keys import is_secret_of
 from holdfast_common.protocol.tenants import ApiKey, KeyRole, Principal, Tenant
 from holdfast_router.meta import directory as directory_module
 from holdfast_router.meta.directory import META_SILENCE_S, Directory, InvalidKeys
+from tests.router.heartbeats import heartbeat
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, TENANTS, key_of, key_text, meta_of, tenant_of
 
 
@@ -32,7 +33,7 @@ def clock() -> Clock:
 def directory(clock: Clock) -> Directory:
     directory = Directory(clock)
     directory.apply_record(meta_of())
-    directory.on_beat(MetaHeartbeat(1, 3))
+    directory.on_beat(heartbeat(routers=3))
     return directory
 
 
@@ -97,15 +98,15 @@ def test_directory_is_fresh_only_while_leader_heartbeats_arrive(directory: Direc
         directory.check_fresh()
     directory.apply_record(meta_of(version=2))
     assert not directory.is_fresh, "a record may come from a follower that is cut off"
-    directory.on_beat(MetaHeartbeat(3, 1))
+    directory.on_beat(heartbeat(3))
     assert not directory.is_fresh, "the directory has missed a change"
-    directory.on_beat(MetaHeartbeat(2, 1))
+    directory.on_beat(heartbeat(2))
     directory.check_fresh()
 
 
 def test_directory_is_stale_until_a_heartbeat_matches_its_version(clock: Clock) -> None:
     directory = Directory(clock)
-    directory.on_beat(MetaHeartbeat(0, 1))
+    directory.on_beat(heartbeat(0))
     assert not directory.is_fresh
     directory.apply_record(meta_of())
     assert not directory.is_fresh

@@ -15,6 +15,7 @@ from holdfast_common.protocol.messages import MetaHeartbeat, delta_between
 from holdfast_router import metrics
 from holdfast_router.admission.limiter import LocalLimiter, RateLimiter
 from holdfast_router.meta import directory, key_expiry
+from tests.router.heartbeats import heartbeat
 from tests.support.polling import until
 from tests.support.tenants import TENANT_KEY, TENANTS, key_of, key_text, meta_of, tenant_of
 
@@ -27,7 +28,7 @@ class Router:
         self.elapsed_ms = self.clock_error_ms = 0
         self.directory = directory.Directory(lambda: self.elapsed_ms / 1000)
         self.directory.apply_record(meta_of())
-        self.directory.on_beat(MetaHeartbeat(1, 1))
+        self.directory.on_beat(heartbeat())
         self.gone: dict[str, Exception] = {}
         self.directory.on_keys_invalid(self.gone.update)
 

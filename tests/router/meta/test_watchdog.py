@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast_common.protocol.messages import MetaHeartbeat
 from holdfast_router.meta.directory import Directory, MetaWatchdog
+from tests.router.heartbeats import heartbeat
 from tests.support.tenants import meta_of
 
 SILENCE_S = 0.05
@@ -25,7 +25,7 @@ class Heard:
         self.watch = MetaWatchdog(self._directory)
 
     def beat(self, version: int = 1) -> None:
-        self._directory.on_beat(MetaHeartbeat(version, 1))
+        self._directory.on_beat(heartbeat(version))
         self.watch.on_message()
 
 

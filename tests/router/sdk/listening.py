@@ -9,11 +9,12 @@ from holdfast_common.protocol.limits import (
     META_SILENCE_S,
     PROTOCOL_VERSION,
 )
-from holdfast_common.protocol.messages import Hello, MetaHeartbeat, MetaRecord, Msg, Role, decode_refusal
+from holdfast_common.protocol.messages import Hello, MetaRecord, Msg, Role, decode_refusal
 from holdfast_common.protocol.stream import Connection, pack
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.sdk.listener import ClientListener
+from tests.router.heartbeats import heartbeat
 from tests.shard.node.processes import Caller
 from tests.support.tenants import TENANT_KEY, meta_of
 
@@ -55,7 +56,7 @@ class Router:
     def hears(self, record: MetaRecord = META) -> None:
         """Deliver a record and a heartbeat from the meta group's leader."""
         self.directory.apply_record(record)
-        self.directory.on_beat(MetaHeartbeat(record.version, 1))
+        self.directory.on_beat(heartbeat(record.version))
 
     def hears_nothing(self) -> None:
         self.now += META_SILENCE_S

@@ -17,10 +17,11 @@ from holdfast.cluster import fetch_status
 from holdfast.errors import InvalidLockID, LockTimeout, NotHeld
 from holdfast_common.protocol.errors import Unauthenticated
 from holdfast_common.protocol.frames import Answers, Kind, OperationBatch, Options, Status, encode
-from holdfast_common.protocol.messages import MetaHeartbeat, Msg
+from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.security.lockid import LockID
 from holdfast_common.protocol.security.signing import signing_key
 from holdfast_router.meta.directory import Directory
+from tests.router.heartbeats import heartbeat
 from tests.router.service import OTHER_KEY, Sdk, Service
 from tests.support.tenants import key_of, key_text, meta_of, tenant_of
 
@@ -199,7 +200,7 @@ def test_known_key_with_wrong_secret_takes_as_long_as_unknown_key() -> None:
     many = [key_of(key_text(chr(ord("a") + n % 26) + chr(ord("a") + n // 26))) for n in range(500)]
     directory = Directory(lambda: 0.0)
     directory.apply_record(meta_of(tenant_of(0), tenant_of(1, *many)))
-    directory.on_beat(MetaHeartbeat(1, 1))
+    directory.on_beat(heartbeat())
     texts = {"known": key_text("aa", "x"), "unknown": key_text("zzz", "x"), "no key": "hf_"}
     times: dict[str, list[float]] = {what: [] for what in texts}
     for _ in range(2_000):

@@ -180,7 +180,7 @@ class ClusterInfo(Struct, frozen=True, omit_defaults=True):
     cluster: str
     """The cluster id."""
     level: int
-    """The level of the meta group. The shape can be changed from level 5 on."""
+    """The level of the meta group."""
     settled: bool
     """Whether the controller has confirmed that all voters and slots are as wanted, and no history is being copied."""
     wanted: WantedInfo

@@ -25,7 +25,7 @@ def parse_cluster_name(text: str) -> str:
 
 
 def is_chosen_name(name: str) -> bool:
-    """Return whether a cluster's name differs in form from the ids, which are all that earlier releases know."""
+    """Return whether a cluster's name differs in form from the ids that name the other clusters."""
     return _ID.fullmatch(name) is None
 
 

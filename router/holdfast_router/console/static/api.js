@@ -39,14 +39,14 @@ export async function admin(type, fields) {
   return (await ask("POST", "admin", { type, ...fields })).result;
 }
 
-/** Return the result of a read, or {note} if the cluster is below level 4, a group does not respond or the tenant is
+/** Return the result of a read, or {note} if the cluster keeps no history, a group does not respond or the tenant is
  * throttled. This lets the caller show the rest of the page. */
 export async function orNote(reading) {
   try {
     return await reading;
   } catch (error) {
     if (![409, 429, 503].includes(error.status)) throw error;
-    return { note: error, needsUpgrade: error.status === 409 };
+    return { note: error, isTurnedOff: error.status === 409 };
   }
 }
 

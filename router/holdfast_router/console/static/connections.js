@@ -19,7 +19,7 @@ export const connections = {
     scope.kept.limit ??= PAGE;
     return ask("GET", query("connections", { tenant: scope.asked, text: scope.params.text, sort, descending, limit: scope.kept.limit }));
   },
-  view(scope, { connections, total, coverage, has_old_router }) {
+  view(scope, { connections, total, coverage }) {
     const submit = (event) => {
       event.preventDefault();
       location.hash = scope.to("connections", { text: event.target.elements.text.value.trim() });
@@ -66,7 +66,6 @@ export const connections = {
         "An agent's row has the agent's own version. For the versions of its processes, run ",
         h("code", {}, "holdfast agent status --listen SOCKET --json"),
         " on its machine.",
-        has_old_router && " Routers of 0.8 or earlier report no versions.",
       ),
     ];
   },

@@ -194,7 +194,7 @@ export function bar(used, limit, kind) {
 export const hint = (...text) => h("p", { class: "hint" }, text);
 
 /** Return a notice that explains why a result of `orNote` is missing, or nothing if the result is present. */
-export const note = (found) => found?.note && h("p", { class: found.needsUpgrade ? "note" : "note warn" }, found.note.message);
+export const note = (found) => found?.note && h("p", { class: found.isTurnedOff ? "note" : "note warn" }, found.note.message);
 
 export const panel = (title, ...content) => h("section", { class: "stack", "data-key": title }, h("h2", {}, title), content);
 

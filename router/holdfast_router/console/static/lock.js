@@ -3,7 +3,7 @@
 import { act, askFor, reason } from "./actions.js";
 import { admin, cached, failureOf, orNote } from "./api.js";
 import { audit, auditTable } from "./audit.js";
-import { absolute, duration, elapsed, h, hint, note, number, own, panel, since, table } from "./dom.js";
+import { absolute, duration, elapsed, h, hint, number, own, panel, since, table } from "./dom.js";
 import { locks, origin, ownerOf } from "./locks.js";
 import { loadRecords, lossTable, timeoutTable } from "./losses.js";
 import { noHistory, rangeChoice, rangeOf } from "./range.js";
@@ -164,11 +164,9 @@ export const lock = {
     // Sorting needs all holds.
     const limit = scope.kept.limit || scope.kept.order ? PAST_SHOWN_MAX : PAST_SHOWN;
     const [found, recorded] = await Promise.all([
-      orNote(admin("lock.history", { tenant, name, limit })),
+      admin("lock.history", { tenant, name, limit }),
       cached(scope.kept, "incidents", RECORDS_EVERY_MS, () => loadIncidents(scope, name)),
     ]);
-    if (found.needsUpgrade) found.lock = await admin("lock.show", { tenant, name });
-    else if (found.note) throw found.note; // Keep showing the last known state.
     scope.kept.readAt = Date.now();
     if (audit.allowed(scope.me)) {
       const asked = { tenant, action: "lock", target: name, limit: AUDITED_SHOWN };
@@ -177,7 +175,7 @@ export const lock = {
     return { ...found, recorded };
   },
   view(scope, found) {
-    const { lock, waiters = [], past } = found;
+    const { lock, waiters, past } = found;
     const { audited = [] } = scope.kept;
     const action = (text, work) =>
       scope.me.role === "admin" &&
@@ -194,7 +192,7 @@ export const lock = {
       holders(scope, lock),
       waiters.length > 0 && queue(scope, lock, waiters),
       lock.marks.length > 0 && marks(lock),
-      panel("History", note(found) || endedHolds(scope, past), incidents(scope, found.recorded)),
+      panel("History", endedHolds(scope, past), incidents(scope, found.recorded)),
       audited.length > 0 && panel("Admin actions", auditTable(audited)),
     ];
   },

@@ -15,7 +15,7 @@ export const ownerOf = (hold, properties = { title: hold.metadata }) =>
 export const origin = (one) =>
   one.process ? [processText(one.process), " ", h("small", { class: "below" }, caller(one))] : caller(one);
 
-/** Return the key and address of a holder or waiter. A cluster below level 4 does not record them. */
+/** Return the key and address of a holder or waiter. */
 export const caller = (one) =>
   one.key && ["key ", own(one.key_name || one.key, { class: "own all", title: `Key ${one.key}` }), ` at ${one.address}`];
 

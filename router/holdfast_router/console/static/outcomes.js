@@ -36,15 +36,15 @@ export const summed = (amounts) => ({
   timeouts: amounts.timeouts ?? 0,
 });
 
-/** Return the use of a tenant's rate. Behind a proxy, a router of 0.8.0 may respond, which knows only the operations. */
-export const rateUse = ({ rate_quota, recent }) => rate_quota ?? summed(recent).admitted;
+/** Return the use of a tenant's rate. */
+export const rateUse = ({ rate_quota }) => rate_quota ?? 0;
 
 /** Return a notice if `what` omits some routers. */
 export function partial(coverage, what) {
   if (!coverage?.missing) return null;
   const { responded, missing, names } = coverage;
   const who = names.length ? names.join(", ") : missing === 1 ? "One router" : `${missing} routers`;
-  const why = missing === 1 ? "is down, slow or runs an older release" : "are down, slow or run an older release";
+  const why = missing === 1 ? "is down or slow" : "are down or slow";
   const text = ` ${what} cover ${responded} of ${responded + missing} routers. ${who} ${why}.`;
   return h("p", { class: "note warn partial", "data-key": `partial-${what}` }, h("strong", {}, "Partial figures."), text);
 }

@@ -14,9 +14,9 @@ function failureTable(caption, counts) {
 }
 
 /** Return the table of the quotas, with their use now and their highest use in the chart's range. */
-function quotaTable({ tenant, used, held_quota: held, rate_quota, recent, has_rates, chart }, range) {
+function quotaTable({ tenant, used, held_quota: held, rate_quota, has_rates, chart }, range) {
   const [, waiters, sessions] = used ?? [];
-  const amounts = { rate: has_rates ? rateUse({ rate_quota, recent }) : null, held, waiters, sessions };
+  const amounts = { rate: has_rates ? rateUse({ rate_quota }) : null, held, waiters, sessions };
   const peaks = chart?.total ? { ...chart.total.peak, rate: chart.peak_rate } : {};
   const rows = Object.entries(QUOTAS).map(([name, label]) => {
     const [amount = null, peak = null, limit] = [amounts[name], peaks[name], tenant.quotas[name]];

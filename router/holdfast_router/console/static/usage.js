@@ -14,13 +14,12 @@ const TIMES = [["wait", "Wait"], ["hold", "Hold"], ["handover", "Hand-over"]];
 const percentile = (times, which) => (times.count ? elapsed(times[which]) : "–");
 const counted = (counts) => Object.entries(counts).filter(([, count]) => count).sort(([, one], [, other]) => other - one);
 
-const FIGURES = { reads: "reads", rate: "rates", refusals: "refusals", handover: "hand-over times", failed: "failed acquires", wait: "wait times" };
+const FIGURES = { reads: "reads", rate: "rates", refusals: "refusals", handover: "hand-over times" };
 
 /** Return a notice if some figures of these tenants may be too low. */
 export function incomplete(...tenants) {
   const names = [...new Set(tenants.flatMap((one) => one?.partial ?? []))].map((name) => FIGURES[name] ?? name);
-  const why = names.includes("timeouts") ? "The cluster is below level 5 or a server" : "A server";
-  const text = ` ${why} has not reported, so these totals may be too low: ${names.join(", ")}.`;
+  const text = ` A server has not reported, so these totals may be too low: ${names.join(", ")}.`;
   return names.length > 0 && h("p", { class: "note warn", "data-key": "incomplete" }, h("strong", {}, "Partial figures."), text);
 }
 

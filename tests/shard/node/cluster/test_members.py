@@ -76,8 +76,6 @@ async def test_logged_address_is_tried_too_because_the_node_may_run_an_earlier_r
     book = started(disk_after_move()).book
     book.merge_meta_addresses({1: "a:1", 2: "b:3", 3: "c:2"}, 8)
     assert [book.next_address_to_try(2, [1]) for _ in range(3)] == ["b:2", "b:3", "b:2"]
-    book.record_legacy_node(2)
-    assert book.address_of(2) == "b:3"
 
 
 async def test_node_that_has_taken_the_address_of_a_peer_looks_for_it_at_the_other_addresses():
