@@ -39,7 +39,6 @@ from holdfast_common.protocol.agent import (
     decode_lock_view,
 )
 from holdfast_common.protocol.frames import EventKind, Kind, Mode, Options, Reason, decode_events, encode
-from holdfast_common.protocol.levels import DELEGATING_LEVEL
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.security.lockid import LockID
@@ -288,8 +287,6 @@ class Machine:
         self.agent.shut_down([self.link.upstream])
         for ask in self.watch.asked.values():
             ask.has_left_agent |= ask.process is self.process
-        if any(0 < group.level < DELEGATING_LEVEL for group in self.link.core.groups.values()):
-            self._excuse_all()  # Such a group has no operation with which an agent passes its locks on.
         if await self._close_link():
             self.watch.world.count("state: agent shut down")
         else:

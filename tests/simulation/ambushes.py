@@ -1,4 +1,4 @@
-"""Aims faults at the steps of a change of the cluster, which are too short for faults at random times to hit."""
+"""Aims faults at the steps of a change or a raise, which are too short for faults at random times to hit."""
 
 from __future__ import annotations
 

@@ -8,7 +8,6 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from tests.simulation.lines import Call, Fields, Front, Grpc, Http, NoAnswer, Refused, ask
 from tests.simulation.watch import Terms
 
@@ -144,9 +143,6 @@ class Caller:
     def _request_id(self, what: str) -> str:
         return f"{self._what}/{what}/{self._chance.getrandbits(32)}"
 
-    def _level(self, name: str) -> int:
-        return self._watch.levels[self._watch.group_of(name)]
-
     async def _ask(
         self,
         what: str,
@@ -204,9 +200,7 @@ class Caller:
         # What is sent several times may also take so long.
         terms = Terms(more.get("mode", "exclusive"), wait_ms=COPIES_MAX * (wait_s + ANSWER_S) * 1000, confirms=False)
         asked = self._watch.asks(self._process, grant, terms, self._what)
-        # As in the first release, the end of one copy may free there what another was told.
-        level = self._level(grant.name)
-        once = self._request_id("acquire") if again and level >= 2 else ""
+        once = self._request_id("acquire") if again else ""
         try:
             told, sent = await self._ask("acquire", fields, again=bool(once), wait_s=wait_s, once=once)
         except Refused as refused:
@@ -223,7 +217,7 @@ class Caller:
         grant.token, grant.id = told["token"], told["lock_id"]
         grant.lease.extend(sent, told)
         asked.granted()
-        if once and level >= HARDENED_LEVEL:
+        if once:
             self._watch.granted_once[grant.name, self._what] = grant.token
             request = self._front.request("acquire", fields, once)
             starts = {router: router.starts for router in self._routers}

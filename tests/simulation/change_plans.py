@@ -6,7 +6,6 @@ import random
 from dataclasses import replace
 
 from holdfast_common.protocol.layout import REPLICA_COUNTS
-from holdfast_common.protocol.levels import NEWEST
 from tests.simulation.plan import Ambush, Change, Plan, Size, draw_fault, draw_plan
 
 SIZE = Size(load=0.2, faults=(5, 7), faults_s=(3.0, 5.0), longest_s=2.0)
@@ -14,8 +13,6 @@ SIZE = Size(load=0.2, faults=(5, 7), faults_s=(3.0, 5.0), longest_s=2.0)
 CHANGES_S = (0.8, 5.0)
 """The range of times at which changes begin."""
 NODES = (1, 2, 3, 3, 3, 3, 3, 4, 4, 5)
-OLDER_SHARE = 0.4
-"""The fraction of clusters that keep the level that was drawn. An older one changes only after its upgrade."""
 
 ZONES = (("a", "b", "c"), ("a", "a", "b", "c"), ("eu/a", "eu/a", "eu/b", "us/a", "asia/a"), ("eu/a", "", "eu/b"))
 ZONES_SHARE = 0.4
@@ -62,7 +59,6 @@ def draw_changing_plan(seed: int, *, has_recipes: bool) -> Plan:
     chance = random.Random(f"{seed}/changes")
     plan = draw_plan(seed, chance.choice(NODES), SIZE, has_recipes=has_recipes)
     replicas = chance.choice([count for count in (*REPLICA_COUNTS, 3) if count <= plan.nodes])
-    level = plan.level if chance.random() < OLDER_SHARE else NEWEST
     # A corrupted disk may have the only replica of a group, which nothing could replace.
     faults = [replace(fault, what="slow_sync") if fault.what == "rot" else fault for fault in plan.faults]
     faults += [
@@ -75,8 +71,6 @@ def draw_changing_plan(seed: int, *, has_recipes: bool) -> Plan:
         plan,
         zones=zones,
         faults=tuple(faults),
-        level=level,
-        upgrades=True,
         meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
         replicas=replicas,
         changes=changes,

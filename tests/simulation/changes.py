@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast_common.protocol.admin.cluster import ClusterInfo
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from holdfast_common.protocol.security.join_tokens import JoinToken, parse_join_token
 from holdfast_common.protocol.tenants import DEFAULT_POOL
 from holdfast_common.servers.formation import FormationError
@@ -116,10 +115,8 @@ class Changes:
         await self._operator.insist({"type": "cluster.set", "replicas": change.number})
 
     async def set_groups(self, change: Change) -> None:
-        # At an older level, a group cannot tell whether a claim follows the slot table.
-        has_old_claims = self._plan.old_claims or self._plan.level < HARDENED_LEVEL
         pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
-        fields = {"groups": change.number, "pause_ms": pause_ms, "end_old_claims": has_old_claims}
+        fields = {"groups": change.number, "pause_ms": pause_ms, "end_old_claims": self._plan.old_claims}
         await self._operator.insist({"type": "cluster.set", **fields, **await self._pool_of(change)})
 
     async def _pool_of(self, change: Change) -> dict[str, str]:

@@ -91,7 +91,10 @@ class Conditions:
         state = State(
             {server: server.process if server.is_serving else None for server in (*self._nodes, *self._routers)},
             network.cuts,
-            {group: tuple(map(nodes.get, self._membership.voters(group))) for group in self._watch.levels},
+            {
+                each.group: tuple(map(nodes.get, self._membership.voters(each.group)))
+                for each in self._membership.layout.groups
+            },
             network.is_worse_than(ROUND_TRIP_S_MAX),
             frozenset(self._watch.in_transit),
             {node: node.sync_s for node in self._nodes if node.sync_s},

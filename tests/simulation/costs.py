@@ -1,7 +1,7 @@
 """Checks each tenant's cost to a shard group. Work and memory are counted, so a seed always gives the same results.
 
-- From level 5 on, the rows that a log entry processes for a tenant stay within the budget, apart from the marks that a
-  slot move exports or imports.
+- The rows that a log entry processes for a tenant stay within the budget, apart from the marks that a slot move exports
+  or imports.
 - A tenant's rows take a fixed amount of memory for each hold, mark, waiter and session, plus an allowance for its
   records.
 """
@@ -12,7 +12,6 @@ from collections import Counter
 from typing import NamedTuple
 
 from holdfast_common.protocol.frames import Kind, Status
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from holdfast_common.protocol.limits import MOVE_SLOT_ROWS_MAX
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.move_records import ExportSlots, ImportSlots, MovedRequest, decode_move_step
@@ -72,7 +71,7 @@ class Costs:
             marks = abs(machine.usage_of(tenant)[0] - before[tenant].held) if has_moved else 0
             work = machine.work_of(tenant) - before[tenant].work
             limit = work_max(counts[tenant] + min(marks, MOVE_SLOT_ROWS_MAX))
-            if work > limit and machine.level >= HARDENED_LEVEL:
+            if work > limit:
                 text = f"group {self._group}, entry {index}: tenant {tenant} took {work} steps of {limit}"
                 self._watch.violate("an entry's work is bounded", text)
         if index % WEIGHED_EVERY == 0:

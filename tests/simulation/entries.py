@@ -1,8 +1,8 @@
 """Checks the operations in each log entry against their responses and the rows after the entry.
 
 - A retried operation gets the original response, unless it was cancelled.
-- From level 5 on, a request id steals from at most one holder. FINISH and a release with the holder's secret free the
-  lock in the same log entry.
+- A request id steals from at most one holder.
+- FINISH and a release with the holder's secret free the lock in the same log entry.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from holdfast_common.protocol.frames import (
     decode_answer_list,
     decode_stamped_with_caller,
 )
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from holdfast_common.protocol.names import slot_of
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.table.rows import DelegatedHold, Hold, Lock, Waiter
@@ -75,8 +74,6 @@ class Entries:
         self._answers: dict[tuple[int, Place], tuple[int, int]] = {}
         """The first status and token that each operation got, by tenant and place."""
         self._last_token = 0
-        self._unhardened: set[Place] = set()
-        """The operations that were applied below level 5. A resend after an upgrade only gets their response."""
         self._acquires: dict[Place, tuple[str, str]] = {}
         """The name and metadata of each accepted acquire."""
 
@@ -87,33 +84,28 @@ class Entries:
             for each in operations
             if (each.tenant, each.place) in self._answers and not self._watch.is_in(each.name, self._group)
         ]
-        self._check_repeated(machine, index, operations)
+        self._check_repeated(index, operations)
         ours = [each for each in operations if each.tenant == TENANT]
         for each in ours:
             if each.options.steal or each.kind == Kind.FORCE:
                 self._watch.taken_at[each.name] = self._world.now
         self._note_cancels(ours)
         self._excuse_foreign_releases(machine, ours)
-        self._check_steals(machine, ours, events)
+        self._check_steals(ours, events)
         self._note_robberies(machine, ours, events)
-        if machine.level >= HARDENED_LEVEL:
-            for each in ours:
-                self._watch.keys.note_operation(each)
-                if each.status == Status.OK and each not in resent_after_move and each.place not in self._unhardened:
-                    self._check_effect(machine, each)
-        else:
-            self._unhardened.update(each.place for each in ours if each.status == Status.OK)
+        for each in ours:
+            self._watch.keys.note_operation(each)
+            if each.status == Status.OK and each not in resent_after_move:
+                self._check_effect(machine, each)
         for name in {each.name for each in ours} | {event.name for event in events}:
             if self._watch.is_in(name, self._group):
                 note_row(self._watch, machine, name)
 
-    def _check_repeated(self, machine: LockMachine, index: int, operations: list[Operation]) -> None:
+    def _check_repeated(self, index: int, operations: list[Operation]) -> None:
         """Check that a repeated operation gets its original response, unless the client has cancelled it since."""
         for each in operations:
             answer = (each.status, each.answered_token)
-            is_kept = each.status < Status.UNREGISTERED or (
-                each.status == Status.MOVED and machine.level >= HARDENED_LEVEL
-            )
+            is_kept = each.status < Status.UNREGISTERED or each.status == Status.MOVED
             if each.status == Status.MOVED:
                 self._world.count("state: operation answered MOVED")
             if not each.place[1] or each.status == Status.CANCELLED or not is_kept:
@@ -146,14 +138,14 @@ class Entries:
                     for (name, _), ask in self._watch.asked.items():
                         ask.runs_out |= name == each.name and hold.token <= ask.lock._hold.token <= hold.last_token
 
-    def _check_steals(self, machine: LockMachine, operations: list[Operation], events: list[Event]) -> None:
+    def _check_steals(self, operations: list[Operation], events: list[Event]) -> None:
         """Record the steals that took a lock from a holder, and check that no copy of them takes it from another."""
         for name in sorted({event.name for event in events if event.reason == Reason.STOLEN}):
             accepted = (each for each in operations if each.name == name and each.status in (Status.OK, Status.QUEUED))
             steals = [each.options for each in accepted if each.options.steal]
             self._watch.robbers.update(steal.metadata.decode() for steal in steals)
             # With several steals in one entry, the events do not say which of them robbed.
-            if len(steals) == 1 and steals[0].request and machine.level >= HARDENED_LEVEL:
+            if len(steals) == 1 and steals[0].request:
                 if steals[0].request in self._watch.have_robbed:
                     self._watch.violate("a steal robs once", f"{steals[0].metadata.decode()} has robbed {name} again")
                 self._watch.have_robbed.add(steals[0].request)
@@ -173,7 +165,7 @@ class Entries:
                     self._watch.robberies.add(name, tokens)
 
     def _check_effect(self, machine: LockMachine, done: Operation) -> None:
-        """Check the effects of level 5 operations.
+        """Check the effect of a successful operation.
 
         The holder checks verify that ``RELEASED_ON_BEHALF`` only revokes a hold.
         """

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from holdfast_router.http.event_stream import GRANT_MEDIA_TYPE, MEDIA_TYPE
 from tests.simulation.callers import ANSWER_S, COPIES_MAX, Caller, Clocks, Grant, clocks
 from tests.simulation.lines import Fields, Http, NoAnswer, Refused, Stream
@@ -119,7 +118,7 @@ class HoldCaller(Caller):
         await self._hold(step, {})
 
     async def keep_resumable(self, step: Step) -> None:
-        """Hold a lock across a series of connections. Below level 5, the router grants a non-resumable hold instead."""
+        """Hold a lock across a series of connections."""
         await self._hold(step, {"resumable": True})
 
     async def dismiss(self, step: Step) -> None:
@@ -173,7 +172,7 @@ class HoldCaller(Caller):
         terms = Terms(wait_ms=COPIES_MAX * (wait_s + ANSWER_S) * 1000)
         asked = self._watch.asks(self._process, hold, terms, self._what)
         asked.runs_out = True  # A router that dies, or a release that gets no response, leaves the lock to expire.
-        once = self._request_id("hold") if mode and step.flag and self._watch.first_level >= HARDENED_LEVEL else ""
+        once = self._request_id("hold") if mode and step.flag else ""
         accept = ACCEPTED[step.number % len(ACCEPTED)]
         if step.limits_renewals:
             accept = accept.replace(HEARTBEATS, LIMITED) or LIMITED
@@ -203,9 +202,9 @@ class HoldCaller(Caller):
         asked.granted()
         if hold.stream.is_grant_only:
             self._count("hold granted without a stream")
-        self._count(
-            "resumable hold" if hold.secret else "hold fell back to a connection" if mode else "hold by a connection"
-        )
+        if mode and not hold.secret:
+            self._watch.violate("a resumable hold can be resumed", f"{self._what} got no secret")
+        self._count("resumable hold" if mode else "hold by a connection")
 
     async def _resume(self, hold: _Hold, step: Step, through: RouterMachine | None = None) -> _Event:
         fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}

@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING
 
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from tests.simulation.callers import Clocks, Grant, clocks
 from tests.simulation.lines import NoAnswer
 from tests.simulation.processes import DRIFT
@@ -107,8 +106,7 @@ class KeyCaller:
 
     def _check_deserved(self, error: ErrorReply) -> None:
         self._watch.world.count(f"outcome: -{error.code}")
-        is_early = self._watch.first_level < HARDENED_LEVEL and "level" in error.text
-        if error.code not in ("TRYAGAIN", "UNKNOWN") and not is_early and "quota" not in error.text:
+        if error.code not in ("TRYAGAIN", "UNKNOWN") and "quota" not in error.text:
             self._watch.violate("only what is wrong is refused", f"{self._what}: {error.text}")
 
     def _count(self, state: str) -> None:

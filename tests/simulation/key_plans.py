@@ -5,12 +5,9 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from holdfast_common.protocol.levels import NEWEST
 from tests.simulation.plan import TTLS_S, Client, Plan, Step, draw_step
 
 HASHES_SHARE = 0.25
-OLDER_SHARE = 0.3
-"""The fraction of clusters that keep the level that was drawn. An older one refuses keys until its upgrade."""
 CLIENTS = 2
 PACE_S = 0.25
 """The time of the run for which a worker has one step."""
@@ -64,5 +61,4 @@ def with_keys(plan: Plan) -> Plan:
         Client(True, (worker(MEDDLING, OWN + KEPT, 2 * PACE_S),)),
         Client(False, (worker(MEDDLING_OVER_HTTP, KEPT, 4 * PACE_S),)),
     )
-    level = plan.level if chance.random() < OLDER_SHARE else NEWEST
-    return replace(plan, clients=clients, level=level, upgrades=True)
+    return replace(plan, clients=clients)

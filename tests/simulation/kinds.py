@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from holdfast_common.protocol.levels import SERVING_LEVEL
 from tests.simulation.change_plans import draw_changing_plan
 from tests.simulation.disk_plans import with_slow_disks
 from tests.simulation.holds import with_limited_renewals
@@ -18,6 +19,7 @@ from tests.simulation.release_plans import with_long_holders, with_overlooked_lo
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
 from tests.simulation.tenures import SURVIVED
+from tests.simulation.upgrades import with_interrupted_raise
 from tests.simulation.wide_plans import draw_wide_plan
 from tests.simulation.zone_plans import draw_spaced_plan, with_distance
 
@@ -142,4 +144,6 @@ def kind_of(seed: int) -> str:
 def make_plan(seed: int, kind: str = "") -> Plan:
     """Return the plan of a seed. Without a ``kind``, the default mix chooses one."""
     plan = with_limited_renewals(KINDS[kind or kind_of(seed)].draw(seed))
+    if plan.level < SERVING_LEVEL:
+        plan = _sometimes(plan, interrupted_raise=(with_interrupted_raise, 0.5))
     return plan if plan.founds else _sometimes(plan, memory=(with_shortages, 0.15), rebalancing=(with_rebalancing, 0.3))

@@ -10,13 +10,14 @@ rely on, the responses that they received, and the rows before the entry.
 - An operation that was reported as rejected is never applied and never holds a lock.
 - After a timeout, a cancellation or a lost response, no hold or waiter of the acquire remains at the end of the run.
 - Expired locks are removed tenant by tenant.
-- From level 5 on, a request id gets at most one token.
+- A request id gets at most one token.
+- No group applies a request below the serving level.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -30,14 +31,14 @@ from holdfast_common.protocol.frames import (
     Reason,
     decode_raw_list,
 )
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL
+from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_common.protocol.messages import Refusal
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.handlers.release import _AWAITING_RENEWER
-from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, SEEN_BY_RETRY, DelegatedHold, Hold
+from holdfast_shard.machine.table.rows import GRANTED_BY_STEAL, DelegatedHold, Hold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
@@ -49,6 +50,7 @@ from tests.simulation.processes import DRIFT
 from tests.simulation.reads import Reads
 from tests.simulation.slots import ONE_OWNER, Before
 from tests.simulation.totals import Totals
+from tests.simulation.upgrades import RAISED_FIRST
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 
 if TYPE_CHECKING:
@@ -155,8 +157,8 @@ class Logs:
         self._entries: dict[int, Entries] = {}
         self._costs: dict[int, Costs] = {}
         self._lateness: dict[int, Lateness] = {}
-        for group, level in list(watch.levels.items()):
-            self._add_group(group, level)
+        for record in watch.formation.groups:
+            self._add_group(record.group)
         self._proposed: dict[tuple[int, int, int], float] = {}
         """The time at which each entry was proposed, by (group, term, index)."""
         self.membership = Membership(watch.world, watch.formation)
@@ -167,8 +169,7 @@ class Logs:
         self._refused: dict[bytes, str] = {}
         """The batches that must never take effect."""
 
-    def _add_group(self, group: int, level: int) -> None:
-        self._watch.levels[group] = level
+    def _add_group(self, group: int) -> None:
         self._entries[group] = Entries(self._watch, group)
         self._costs[group] = Costs(self._watch, group)
         if group != META_GROUP:
@@ -208,7 +209,7 @@ class Logs:
 
     def _watch_replica(self, engine: EngineLoop, replica: Replica) -> None:
         service, state = engine.services[replica.group], engine.machines[replica.group]
-        service._propose = partial(self._propose, service._propose)
+        service._propose = partial(self._propose, replica, state, service._propose)
         if isinstance(state, LockMachine):
             Reads(self._world, service, replica, lambda: self._logs.get(replica.group, _Log()).frontier)
         replica.engine._callbacks = replica.engine._transport._callbacks = _Owner(replica, self.membership)
@@ -216,9 +217,19 @@ class Logs:
         watched = _Machine(state, partial(self._apply, replica, state), self._world.count)
         replica.applier._machine = replica.compaction._machine = watched
 
-    def _propose(self, propose: Callable[..., Proposal], group: int, payload: bytes, now: float) -> Proposal:
+    def _propose(
+        self,
+        replica: Replica,
+        machine: BaseMachine,
+        propose: Callable[..., Proposal],
+        group: int,
+        payload: bytes,
+        now: float,
+    ) -> Proposal:
         proposal = propose(group, payload, now)
         self._proposed.setdefault((group, proposal.term, proposal.index), self._world.now)
+        if machine.level < SERVING_LEVEL:
+            self.membership.announce_raise(replica)
         return proposal
 
     def _truncated(self, log: Log, notify: Callable[[int], None], last: int) -> None:
@@ -294,15 +305,16 @@ class Logs:
             log.term = term
         parsed = None if payload is None or result.refused else parse_entry(payload)
         operations = list(operations_of(parsed[2], result)) if parsed is not None else []
+        if operations and machine.level < SERVING_LEVEL:
+            self._violate(RAISED_FIRST, f"group {group}, entry {index}: requests were applied at level {machine.level}")
         if isinstance(machine, MetaMachine):
             for added in machine.layout.groups[len(self._entries) :]:
-                self._add_group(added.group, machine.level)
+                self._add_group(added.group)
             self.pools.recorded(machine)
             self.totals.recorded(machine, operations)
         if parsed is None or not isinstance(machine, LockMachine):
             return
         log.newest = machine
-        self._watch.levels[group] = machine.level
         self._clock(group, log, machine, index, term)
         self._lateness[group].check(machine, index)
         self.pools.check(group, machine, index, operations)
@@ -357,7 +369,7 @@ class Logs:
             self._world.count("state: tenants wait for each other")
         if has_had_turn or not holds:
             log.passed_over = 0
-        elif log.neighbours < before and log.over and machine.level >= 2:
+        elif log.neighbours < before and log.over:
             log.passed_over += 1
         log.over = over
         if log.passed_over > PASSED_OVER_MAX:
@@ -486,12 +498,9 @@ class Logs:
                 self._costs[group].check_memory(state)
                 for table in state._lock_table.locks_by_slot:
                     for lock in table.get(TENANT, {}).values():
-                        self._no_ghost(lock, state._lock_table.attempts)
+                        self._no_ghost(lock)
 
-    def _no_ghost(self, lock: Lock, attempts: Container[Hold]) -> None:
-        holders = list(lock.holders)
-        if self._watch.first_level < DISTRIBUTED_LEVEL:  # Such a group cannot cancel a grant that two attempts got.
-            holders = [hold for hold in holders if hold in attempts or not hold.flags & SEEN_BY_RETRY]
-        for item in (*holders, *(lock.queue or {}).values()):
+    def _no_ghost(self, lock: Lock) -> None:
+        for item in (*lock.holders, *(lock.queue or {}).values()):
             if self._watch.is_void(lock.name, who_of(item)):
                 self._violate("what is taken back stays away", f"{lock.name}: {who_of(item)}")

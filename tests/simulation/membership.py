@@ -5,7 +5,7 @@ iteration of its event loop, so a node that is down counts with the replicas tha
 
 - No two nodes become leader in the same term.
 - An entry is applied only after a majority of the voters has synced it, and every later leader has it.
-- Two successive committed lists of voters differ by at most one node, and no list is written below level 5.
+- Two successive committed lists of voters differ by at most one node, and none is committed before the group's raise.
 - A candidate's own list names it, and a replica without state grants no vote.
 - A voter never deletes its replica, a new voter has state, and the meta group's record includes every voter.
 - A deleted replica that is created again continues with its term, and with a log that is at least as recent.
@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast_common.protocol.layout import GroupLayout, Layout, genesis_layout
-from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_shard.formation import CATCHING_UP_MARKER_FILE
 from holdfast_shard.machine import META_GROUP, MetaMachine
 from holdfast_shard.raft import Replica
@@ -29,6 +29,7 @@ from holdfast_shard.raft.log import CONFIG
 from holdfast_shard.raft.voters import VoterList
 from tests.simulation.failures import Violation
 from tests.simulation.spread import better_placement
+from tests.simulation.upgrades import RAISE_PROPOSED, RAISED_FIRST
 
 if TYPE_CHECKING:
     from holdfast_shard.formation import Formation
@@ -82,7 +83,6 @@ class _Group:
     """The index and term of the last entry that any replica has applied."""
     leaders: dict[int, int] = field(default_factory=dict)
     """The leader of each term."""
-    level: int = 0
 
 
 class Membership:
@@ -91,10 +91,7 @@ class Membership:
         self.layout: Layout = genesis_layout(formation.nodes, formation.groups)
         """The layout as of the last entry that any replica of the meta group has applied."""
         self._first = {each.group: each.voters for each in self.layout.groups}
-        self._groups = {
-            group: _Group(VoterList(voters, 0, 0), {0: voters}, level=formation.first_level)
-            for group, voters in self._first.items()
-        }
+        self._groups = {group: _Group(VoterList(voters, 0, 0), {0: voters}) for group, voters in self._first.items()}
         self._formed = len(formation.nodes)
         self._numbers = {each.node for each in formation.nodes}
         """Every number that a node has ever had."""
@@ -134,6 +131,11 @@ class Membership:
         """Announce a step that a group has taken in a move. Its subject is the leader of the move's other group."""
         leaders = self._groups[other].leaders
         self._announce(moment, group, [leaders[max(leaders)] if leaders else self.voters(other)[0]])
+
+    def announce_raise(self, leader: Replica) -> None:
+        """Announce that a leader has proposed to raise its group. The subject is a follower, if there is one."""
+        followers = [node for node in leader.voters if node != leader.node_id]
+        self._announce(RAISE_PROPOSED, leader.group, followers[:1] or [leader.node_id])
 
     # Replicas.
 
@@ -237,7 +239,7 @@ class Membership:
     def committed(self, replica: Replica, machine: BaseMachine, index: int, term: int) -> None:
         """Check an entry that ``replica`` is the first to have applied."""
         group = self._groups[replica.group]
-        group.last, group.level = (index, term), machine.level
+        group.last = index, term
         holders = {
             node
             for node, copies in (*self._copies.items(), *self._lost.items())
@@ -250,6 +252,8 @@ class Membership:
             self._violate(SURVIVE, text)
         command = replica.log.entry(index)[0]
         if command.startswith(CONFIG):
+            if machine.level < SERVING_LEVEL:
+                self._violate(RAISED_FIRST, f"group {replica.group} changes its voters at level {machine.level}")
             self._voters_committed(replica.group, VoterList.decode(command[1:]))
         if isinstance(machine, MetaMachine) and machine.layout.version != self.layout.version:
             self._recorded(machine.layout)
@@ -263,8 +267,6 @@ class Membership:
         differing = {*before.voters} ^ {*after.voters}
         if len(differing) > 1 or after.version < before.version:
             self._violate("voters change one at a time", text)
-        if group.level < HARDENED_LEVEL:
-            self._violate("an older level stays readable", f"{text} at level {group.level}")
         for node in differing.intersection(after.voters):
             # The disk may have been lost since the leader added the voter, as the disk of any voter may.
             is_replaced = group.promoted.pop(node, self._disks[node]) is not self._disks[node]
@@ -295,7 +297,7 @@ class Membership:
 
     def _add_group(self, added: GroupLayout) -> None:
         first = VoterList(added.voters, added.index, 0)
-        self._groups[added.group] = _Group(first, {first.index: first.voters}, level=HARDENED_LEVEL)
+        self._groups[added.group] = _Group(first, {first.index: first.voters})
         for copies in (*self._copies.values(), *self._lost.values()):
             copies[added.group] = _Copy()
         self._announce("group added", added.group, added.voters[:1])

@@ -1,4 +1,4 @@
-"""The simulated operator, who breaks the locks of dead applications and upgrades an older cluster."""
+"""The simulated operator, who breaks the locks of dead applications and upgrades the cluster."""
 
 from __future__ import annotations
 

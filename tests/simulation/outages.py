@@ -17,7 +17,6 @@ from itertools import count, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
 from tests.simulation.callers import Grant
@@ -223,13 +222,7 @@ class Bulkheads:
         self._repair()
 
     def _applies(self, way: str) -> bool:
-        is_meta = self._outage.group == META_GROUP
-        if WAYS[way].is_split and not self._is_hit:
-            return False
-        if min(level for group, level in self._watch.levels.items() if group != META_GROUP) >= HARDENED_LEVEL:
-            return True
-        # Below level 5, no hold is resumable, and a session over HTTP or gRPC needs every lock group.
-        return way != "resumable" and (is_meta or way not in ("http-session", "attach", "split-http-session"))
+        return self._is_hit or not WAYS[way].is_split
 
     # The outage.
 

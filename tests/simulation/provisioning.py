@@ -34,12 +34,8 @@ class Provisioning:
         """Create each pool when it is due, whether the one before it is ready or not."""
         for number, pool in enumerate(pools, start=1):
             await asyncio.sleep(pool.at - self._world.now)
-            while self._operator.upgrades:
-                await asyncio.sleep(LOOK_S)
             request = {"type": "pool.create", "name": pool_name(number), "groups": pool.groups}
-            # A conflict means that an earlier attempt succeeded, or that the router has yet to learn the new level.
-            while not await self._operator.insist(request, unless="conflict") and number >= self._pools.count:
-                await asyncio.sleep(LOOK_S)
+            await self._operator.insist(request, unless="conflict")  # An earlier attempt may have succeeded.
 
     async def await_pool(self, number: int) -> None:
         while number not in self._pools.slots:

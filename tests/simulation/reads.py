@@ -5,6 +5,7 @@ The reads of clients show a stale response only if it concerns their lock. These
 - A node serves a read only from a state that has every entry which any replica had applied, or which it had appended,
   when the read arrived. Times count from no earlier than that moment.
 - A read whose clock is ahead of the log reports no expiry, sorted set or usage, and is at most 1.1 s ahead.
+- No read is served below the serving level.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from holdfast_common.protocol.frames import Kind, decode_stamped_with_caller
+from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_common.protocol.redis_keys import redis_type_name
 from holdfast_shard.machine import LockMachine
 from tests.simulation.failures import Violation
+from tests.simulation.upgrades import RAISED_FIRST
 
 if TYPE_CHECKING:
     from holdfast_shard.node.serving.requests import GroupRequest
@@ -63,6 +66,8 @@ class Reads:
 
     def _on_answer(self, request: GroupRequest, budget: Any, clock_ms: int) -> bytes:
         machine = self._machine
+        if machine.level < SERVING_LEVEL:
+            self._violate(RAISED_FIRST, f"served at level {machine.level}")
         arrival = self._arrivals.get(request)  # A request that has lost its overdue batches is another object.
         if arrival is not None:
             self._check_fresh(arrival, max(clock_ms, machine.clock_ms))

@@ -6,9 +6,8 @@
 - A reclaim from a new agent does not renew a lock that has ``renew=False``.
 
 The first and third rules do not apply if the first client has died, or if its agent was killed, was replaced while it
-was suspended, or could not reach the service as it shut down (``Ask.runs_out``). Below level 3, nothing is handed over.
-Nor is a lock that is broken, or renewed after its agent has stopped. Below level 5, a new agent cannot release a lock
-that was renewed by its LockID.
+was suspended, or could not reach the service as it shut down (``Ask.runs_out``). A lock is not handed over if it is
+broken, or renewed after its agent has stopped.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ import holdfast
 from holdfast.errors import LockLost, LockTimeout, NotHeld
 from holdfast_agent.core import SWEEP_MS
 from holdfast_common.protocol.frames import SDK_HELD
-from holdfast_common.protocol.levels import DELEGATING_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.limits import TTL_MS_MIN
 from holdfast_shard.machine.table.rows import DelegatedHold, Hold
 from tests.simulation.callers import Grant, clocks
@@ -108,14 +106,14 @@ class Releases:
                     await self._client.get(name)  # An agent may keep a released lock until it is recalled.
         return False
 
-    def expect_free(self, ask: Ask, *, needs_same_agent: bool = False) -> None:
+    def expect_free(self, ask: Ask) -> None:
         """Check that a lock becomes free. Call this just before its release."""
         token = ask.lock._hold.token
 
         async def check() -> None:
             if await self._await_hold(ask, token, lambda hold: hold is None):
                 self._world.count("state: long lease freed by its release")
-            elif not (_is_excused(ask) or (needs_same_agent and ask.has_left_agent)):
+            elif not _is_excused(ask):
                 text = f"{ask.who} has released {ask.lock.name} (token {token}), which is still held"
                 self._watch.violate(FREED, text)
 
@@ -125,15 +123,14 @@ class Releases:
         """Pass the LockID of a new grant on, and end as the step says. This runs in the first client."""
         lock, grant = first.lock, Grant(step.name, self._machine.process)
         grant.token, grant.id = lock.token, lock.id
-        level = self._watch.levels[self._watch.group_of(step.name)]
         is_over = asyncio.Event()
-        self._spawn(lambda: self._borrow(first, grant, step, is_over, hands_over=level >= DELEGATING_LEVEL))
+        self._spawn(lambda: self._borrow(first, grant, step, is_over))
         try:
             await asyncio.sleep(step.ttl + (SWEPT_S if step.flag else 0.0))
             # A reclaim from a new agent may have extended the first client's own deadline.
             if step.number == Ending.RELEASE or lock.held:
                 grant.lost = True
-                self.expect_free(first, needs_same_agent=level < HARDENED_LEVEL)
+                self.expect_free(first)
                 self._world.count("state: renewed lock released by its first client")
                 await lock.release()
             elif step.number == Ending.REUSE and grant.held:
@@ -187,10 +184,10 @@ class Releases:
         with contextlib.suppress(LockTimeout):
             await first.lock.acquire()
 
-    async def _borrow(self, first: Ask, grant: Grant, step: Step, is_over: asyncio.Event, *, hands_over: bool) -> None:
+    async def _borrow(self, first: Ask, grant: Grant, step: Step, is_over: asyncio.Event) -> None:
         if not await self._renew(grant, f"renewer of {first.who}"):
             return
-        hands_over &= not first.has_left_agent
+        hands_over = not first.has_left_agent
         if step.number == Ending.BREAK:
             first.is_told = False  # The first client must not confirm the break, because the renewer is not notified.
             with contextlib.suppress(*TROUBLE):

@@ -23,7 +23,6 @@ from unittest import mock
 
 import holdfast
 from holdfast.fencing import TokenTooOld
-from holdfast_common.protocol.levels import COORDINATING_LEVEL
 from holdfast_common.servers.formation import FormationFile
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
@@ -209,7 +208,6 @@ class Disaster:
         assert nodes[0].node is not None
         self._watch = Watch(world, nodes[0].node.formation)
         """The clients' beliefs. No log is checked against them, because a restore does lose acknowledged grants."""
-        self._has_marks = all(machine.level >= COORDINATING_LEVEL for machine in self._newest().values())
         self._held: dict[str, holdfast.Lock] = {}
         self._passed: dict[str, int] = {}
         self._ran: list[str] = []
@@ -220,9 +218,8 @@ class Disaster:
         cut_off, connected, newcomer = program("cut-off"), program("connected"), program("newcomer")
         for each in (cut_off, connected):
             each.do(self._work(each, "early"))
-        if self._has_marks:
-            cut_off.do(_until_answered(partial(cut_off.client.offer, *OFFERS)))
-            cut_off.do(cut_off.claim())
+        cut_off.do(_until_answered(partial(cut_off.client.offer, *OFFERS)))
+        cut_off.do(cut_off.claim())
         if self._how.has_keys:
             lasting = connected.do(connected.set_key(LASTING_KEY))
             cut_off.do(cut_off.set_key(LONG_KEY))
@@ -260,12 +257,11 @@ class Disaster:
     async def _work(self, program: _Program, when: str) -> None:
         name = f"restore: {when} of {program.machine.host}"
         self._held[name] = await program.hold(name)
-        if self._has_marks:
-            self._passed[name] = self._held[name].token
-            assert await program.passes(name, self._passed[name])
-            for job in (f"{name}, job", f"{name}, retried"):
-                await program.runs(job)
-                self._ran.append(job)
+        self._passed[name] = self._held[name].token
+        assert await program.passes(name, self._passed[name])
+        for job in (f"{name}, job", f"{name}, retried"):
+            await program.runs(job)
+            self._ran.append(job)
 
     def _newest(self) -> dict[int, Any]:
         """Return the state machine of each group that has applied the most."""
@@ -384,8 +380,6 @@ class Disaster:
         setting = asyncio.gather(*(program.set_key(name, waits=name != LASTING_KEY) for name in keys))
         locks = await asyncio.gather(*map(program.hold, self._held))
         await setting
-        if not self._has_marks:
-            return
         for lock, (gate, token) in zip(locks, self._passed.items(), strict=True):
             if await program.passes(gate, token - 1):
                 violate("a gate passes no old token", f"{gate} passed {token - 1} after {token} and a restore")

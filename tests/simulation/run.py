@@ -20,7 +20,6 @@ from unittest import mock
 
 import msgspec
 
-from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.messages import GroupRecord, NodeRecord
 from holdfast_common.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast_common.protocol.tenants import DEFAULT_POOL, OPERATOR, KeyRole
@@ -68,6 +67,7 @@ from tests.simulation.strays import MisledRouter, Stray
 from tests.simulation.tables import NarrowTables
 from tests.simulation.tenants import Tenants
 from tests.simulation.tunnels import TunnelMachine
+from tests.simulation.upgrades import serving_below_newest
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
 from tests.simulation.workload import Applier, Begin
@@ -254,7 +254,7 @@ class Run:
 
         self.idle = Idle(self.watch, self.logs, self.nodes, self.routers)
         machine = ClientMachine(world, "operator", self.routers, key)
-        self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades and plan.level < NEWEST)
+        self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades)
         renewer = ClientMachine(world, "renewer", self.routers, key)
         self.watch.long_leases = Releases(self.watch, self.logs, plan, renewer)
 
@@ -320,6 +320,8 @@ class Run:
         if self.plan.changes:
             patches.enter_context(mock.patch("holdfast_shard.node.cluster.old_copies.EXCHANGE_S", 0.5))
             patches.enter_context(mock.patch("holdfast_shard.node.control.moves.RETRY_SLOT_S", 0.3))
+        if self.plan.upgrades:
+            patches.enter_context(serving_below_newest())
         if self.plan.narrow:
             patches.enter_context(NarrowTables(self.plan).wanted())
         if self.plan.old_claims:

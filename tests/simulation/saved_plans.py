@@ -31,8 +31,7 @@ def save(plan: Plan, path: Path) -> None:
 def _reduced(value: object) -> object:
     if dataclasses.is_dataclass(value):
         fields = ((field, getattr(value, field.name)) for field in dataclasses.fields(value))
-        # The default of the level changes with each release.
-        return {field.name: _reduced(each) for field, each in fields if each != field.default or field.name == "level"}
+        return {field.name: _reduced(each) for field, each in fields if each != field.default}
     return [_reduced(each) for each in value] if isinstance(value, tuple) else value
 
 

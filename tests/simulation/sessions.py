@@ -1,8 +1,8 @@
 """Sessions over HTTP and gRPC, kept alive with keepalives or ``Attach`` (``docs/reference/http.md`` and
 ``grpc.md``).
 
-From level 5 on, an ended session must not acquire locks or be kept alive, even if a duplicate request has opened a new
-session with the same id.
+An ended session must not acquire locks or be kept alive, even if a duplicate request has opened a new session with the
+same id.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from holdfast.v1 import sessions_pb2 as pb
-from holdfast_common.protocol.levels import HARDENED_LEVEL
 from tests.simulation.callers import ANSWER_S, Caller, Clocks, Grant, Lease, clocks
 from tests.simulation.lines import Fields, Grpc, NoAnswer, Refused, Stream, take_response
 from tests.simulation.tenures import must_keep
@@ -74,8 +73,6 @@ class SessionCaller(Caller):
 
     async def revive(self, step: Step) -> None:
         """End a session and send the request that created it again. The old session must stay ended."""
-        if self._watch.first_level < HARDENED_LEVEL:
-            return
         self._front = self._http
         once, fields = self._request_id("sessions"), {"ttl_ms": int(min(step.ttl, 2.0) * 1000)}
         old = (await self._ask("sessions", fields, again=True, once=once))[0]["session"]
@@ -144,8 +141,6 @@ class SessionCaller(Caller):
 
     async def _attached(self, session: _Session) -> None:
         """Keep the session alive through one stream, and hang up."""
-        if min(self._watch.levels.values()) < HARDENED_LEVEL:
-            session.seen = ""  # Lower levels do not know which losses a stream has acknowledged.
         front, stream = Grpc(self._application.machine.key), Stream()
         sent: dict[int, tuple[Clocks, set[Key]]] = {}
 

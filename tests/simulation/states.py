@@ -16,6 +16,7 @@ STATES = (
     "another tenant ended a large session",
     "another tenant left many marks",
     "another tenant released a tree",
+    "ambush: raise proposed",
     "asked again under one id",
     "body cancelled by a loss",
     "broken by the operator",
@@ -79,7 +80,6 @@ STATES = (
     # Of ``/v1/hold``, ``Attach`` and repeated requests.
     "ended session refused beside its successor",
     "hold by a connection",
-    "hold fell back to a connection",
     "hold granted without a stream",
     "hold renewed by its router",
     "hold resumed",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.protocol.tenants import DEFAULT_POOL
 from tests.simulation.plan import Change, Occupancy, Plan, Pool
@@ -33,7 +32,7 @@ def with_tenants(plan: Plan) -> Plan:
     pools = sorted(range(len(plan.pools) + 1), key=lambda pool: pool == plan.home)
     count = 1 if plan.is_spaced else chance.randint(1, 3)
     occupants = tuple(_occupancy(chance, pools[at % len(pools)]) for at in range(count))
-    plan = replace(plan, occupants=occupants, upgrades=True)
+    plan = replace(plan, occupants=occupants)
     if plan.changes and not plan.is_spaced and chance.random() < GROWTH_SHARE:
         steady = replace(occupants[0], use=round(chance.uniform(*STEADY_USE), 2), churn=0.0, quota_changes=())
         growth = Change(round(plan.changes[-1].at + 1.0, 3), "set_groups", chance.choice(GROWN_GROUPS), steady.pool)
@@ -70,7 +69,6 @@ def with_pools(plan: Plan) -> Plan:
         pools=tuple(pools),
         home=home,
         changes=tuple(sorted(changes, key=lambda change: change.at)),
-        level=NEWEST if home else plan.level,
         has_stray=not spaced and chance.random() < STRAY_SHARE,
     )
     if plan.outage is None or plan.outage.group == META_GROUP:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, OLDEST
+from holdfast_common.protocol.levels import OLDEST
 from tests.simulation.change_plans import NODE_MOMENTS, VOTER_MOMENTS
 from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
@@ -56,9 +56,8 @@ def test_newcomer_that_is_cut_off_is_withdrawn_when_the_change_is_undone() -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [OLDEST, COORDINATING_LEVEL])
-def test_older_cluster_changes_only_after_its_upgrade(level: int) -> None:
-    _check(_replicas(0.5, 3), replicas=1, meta_replicas=1, level=level, reaches=("voters of the meta group changed",))
+def test_cluster_of_the_oldest_level_changes_without_an_upgrade() -> None:
+    _check(_replicas(0.5, 3), replicas=1, meta_replicas=1, level=OLDEST, reaches=("voters of the meta group changed",))
 
 
 @pytest.mark.parametrize("amount", [0.1, *(pytest.param(amount, marks=pytest.mark.long) for amount in (0.7, 0.9))])

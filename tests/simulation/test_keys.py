@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from holdfast_common.protocol.levels import COORDINATING_LEVEL
 from tests.simulation.kinds import make_plan
 from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
@@ -123,12 +122,6 @@ def test_moving_key_survives_a_power_failure(moment: str, victim: str) -> None:
     shape = {**DRAIN, "nodes": 3, "changes": (Change(2.0, "set_groups", 1),)}
     reaches = (f"ambush: {moment}", "key without a TTL moved")
     _check(holder, rival, seconds=5.0, reaches=reaches, ambushes=(Ambush(moment, victim, "power_node"),), **shape)
-
-
-@pytest.mark.long
-def test_keys_are_refused_until_the_upgrade() -> None:
-    steps = (Step("take", "a", think=0.5),) * 20
-    _check(_redis(*steps), seconds=10.0, level=COORDINATING_LEVEL, reaches=("upgraded", "key granted"))
 
 
 @pytest.mark.long

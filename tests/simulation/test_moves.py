@@ -11,7 +11,7 @@ from tests.simulation.run import run
 
 def _check(*faults: Fault, level: int = NEWEST) -> None:
     client = Client(True, ((Step("hold", "a", think=1.0, number=1),),))
-    plan = Plan(1, groups=1, routers=1, clients=(client,), faults=faults, level=level, upgrades=False)
+    plan = Plan(1, groups=1, routers=1, clients=(client,), faults=faults, level=level)
     assert run(plan).violation == ""
 
 

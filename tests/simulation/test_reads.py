@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from holdfast_common.protocol.admin.requests import ListContended
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, NEWEST
 from holdfast_router.operations import polls
 from holdfast_shard.machine.table.account import FOUND_BUSY
 from tests.simulation.plan import Plan
@@ -81,7 +80,7 @@ class Stage(Scene):
 
 @contextmanager
 def staged(**settings: Any) -> Iterator[Stage]:
-    run = Run(Plan(1, groups=1, clients=(), faults=(), **{"level": NEWEST, "routers": 1, **settings}))
+    run = Run(Plan(1, groups=1, clients=(), faults=(), **{"routers": 1, **settings}))
     try:
         with run.simulated():
             yield Stage(run)
@@ -95,17 +94,13 @@ def stage() -> Iterator[Stage]:
         yield created
 
 
-@pytest.mark.parametrize(
-    ("settings", "entries"),
-    [({}, range(3)), ({"nodes": 1}, range(3)), ({"level": DISTRIBUTED_LEVEL}, range(40, 43))],
-    ids=["three replicas", "one replica", "level 6"],
-)
-def test_reads_write_no_entries_from_level_7_on(settings: dict[str, int], entries: range) -> None:
-    with staged(**settings) as stage:
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_reads_write_no_entries(nodes: int) -> None:
+    with staged(nodes=nodes) as stage:
         stage.acquire("a")
         before = stage.entries
         assert stage.read(times=40).holders
-        assert stage.entries - before in entries
+        assert stage.entries - before < 3
 
 
 def test_distant_reads_overlap_and_write_only_ticks(stage: Stage) -> None:

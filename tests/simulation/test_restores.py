@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, NEWEST, OLDEST
+from holdfast_common.protocol.levels import NEWEST, OLDEST
 from holdfast_common.protocol.messages import slot_owners
 from tests.simulation.plan import Plan
 from tests.simulation.restores import DAY_S, Circumstances, Disaster
@@ -17,7 +17,7 @@ from tests.simulation.run import KEY, Run
 
 @contextmanager
 def _running(level: int = NEWEST, old_nodes_ahead_s: float = 0.0) -> Iterator[Run]:
-    run = Run(Plan(1, groups=2, routers=1, clients=(), faults=(), level=level, upgrades=False))
+    run = Run(Plan(1, groups=2, routers=1, clients=(), faults=(), level=level))
     try:
         with run.simulated():
             for machine in run.nodes:
@@ -65,9 +65,8 @@ def test_restored_cluster_stays_closed_through_a_power_failure() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [OLDEST, COORDINATING_LEVEL])
-def test_backup_of_an_older_level_is_restored_and_later_jobs_rerun_on_request(level: int) -> None:
-    _check(Circumstances(rerun_windows=True), level=level)
+def test_backup_of_a_raised_cluster_is_restored_and_later_jobs_rerun_on_request() -> None:
+    _check(Circumstances(rerun_windows=True), level=OLDEST)
 
 
 @pytest.mark.long

@@ -9,7 +9,6 @@ import pytest
 
 import holdfast
 from holdfast_common.protocol import limits
-from holdfast_common.protocol.levels import NEWEST
 from holdfast_shard.node.memory.guard import MemoryGuard
 from holdfast_shard.node.serving import pauses
 from holdfast_shard.raft import replication
@@ -55,7 +54,7 @@ def test_rejected_client_learns_why_and_registers_at_a_slow_pace(monkeypatch: py
 @pytest.mark.parametrize("seed", range(3))
 def test_restrictions_keep_the_guarantees_under_random_faults(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(pauses, "RESTRICTION_BYTES", -(1 << 20))
-    assert run(with_shortages(replace(make_plan(seed, "locks"), level=NEWEST))).violation == ""
+    assert run(with_shortages(replace(make_plan(seed, "locks"), upgrades=False))).violation == ""
 
 
 @pytest.mark.long

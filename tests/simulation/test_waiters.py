@@ -118,29 +118,6 @@ def test_waiter_gets_the_lock_if_its_query_after_a_reconnect_shares_a_batch_with
     assert scene.passes_on()
 
 
-@pytest.mark.long
-@seeds
-def test_waiter_with_the_oldest_sdk_version_gets_the_lock_after_a_connection_reset(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Clients of the first release query their tickets only when the leader's term or node changes."""
-    known: dict[GroupClient, tuple[int, int]] = {}
-
-    def role(self: GroupClient, role: GroupRole) -> None:
-        before, known[self] = known.get(self, (0, 0)), (role.term, role.node)
-        if before not in ((0, 0), known[self]):
-            self.query_tickets()
-
-    monkeypatch.setattr(GroupClient, "on_role", role)
-    router = scene.run.routers[1].host
-    for _ in range(2):
-        scene.network.reset(scene.leader, router)
-        scene.world.run(scene.world.now + 2)
-    scene.network.reset(router, scene.leader)
-    scene.free()
-    assert scene.passes_on()
-
-
 @seeds
 @pytest.mark.parametrize("told", ["after the break", "during the break"])
 def test_holder_learns_of_a_release_by_a_third_party_after_a_connection_reset(scene: Scene, told: str) -> None:

@@ -241,9 +241,7 @@ class SdkWorker:
         token = lock.token
         self._watch.call()
         still = await self._client.check(lock.name, token)
-        # At level 1 a release from elsewhere frees the lock before its holder is told.
-        is_dismissed = any(ask.given_up for ask in self._watch.asks_of(lock.name, self._what))
-        if lock.held and not still and not is_dismissed:
+        if lock.held and not still:
             self._watch.unless_excused(
                 lock.name, token, "an acknowledged grant is kept", f"{lock!r} is believed, not held"
             )

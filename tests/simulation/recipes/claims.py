@@ -20,6 +20,7 @@ from holdfast_common.protocol.names import slot_of
 from tests.simulation.plan import ORDERS, Plan, Step
 from tests.simulation.recipes.program import LOOK_S, SOON_S, Program, Recipe
 from tests.simulation.watch import TENANT, Ask, Watch
+from tests.simulation.workload import TROUBLE
 
 STANDING_MAX = 2
 LATE_ORDERS = 4
@@ -92,7 +93,7 @@ class Claims(Recipe):
 
         async def wait() -> None:
             try:
-                with contextlib.suppress(*self.trouble):
+                with contextlib.suppress(*TROUBLE):
                     await self._claim(program, replace(step, names=(), wait=None, number=1))
             finally:
                 self._standing.remove(program)
@@ -119,7 +120,7 @@ class Claims(Recipe):
             else:
                 await self.under(program, claim, partial(self._work, program, step, claim, called))
         except holdfast.InvalidArgument as error:
-            # SDK 0.4.0 cannot follow a name to its new group.
+            # A claim that does not follow the slot table is refused once one of its names has moved.
             crossed_move = any(self.watch.exports[slot_of(TENANT, name)] > settled[name] for name in step.names)
             if not (self.plan.old_claims and crossed_move and WRONG_GROUP in str(error)):
                 raise

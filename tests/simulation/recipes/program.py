@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 import holdfast
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 from holdfast_common.protocol.security.lockid import LockID
 from tests.simulation.failures import NoProgress
@@ -15,7 +14,7 @@ from tests.simulation.loop import Process
 from tests.simulation.plan import Plan, Step
 from tests.simulation.processes import TIMEOUT_S
 from tests.simulation.watch import LATE_S, TENANT, Ask, Terms, Watch
-from tests.simulation.workload import TROUBLE, Applier
+from tests.simulation.workload import Applier
 
 LOOK_S = 0.05
 SOON_S = 12.0
@@ -72,7 +71,6 @@ class Recipe:
         self.watch = watch
         self.world = watch.world
         self.plan = plan
-        self.trouble = (*TROUBLE, holdfast.VersionMismatch) if plan.level < COORDINATING_LEVEL else TROUBLE
         self._calls = 0
 
     async def when_calm(self, program: Program) -> None:
@@ -99,15 +97,13 @@ class Recipe:
         """Run ``body`` in the block of ``lock``, with an ``Ask`` for each name. Nothing may be left afterwards."""
         watch, began, wait_ms = self.watch, self.world.now, lock._hold.wait_ms
         floors = watch.tops.copy() if lock._caller_grant().idle else {}
-        levels = watch.levels.copy()
         asks: list[Ask] = []
         try:
             async with lock as grant:
                 tokens = lock.tokens if isinstance(lock, holdfast.LockSet) else {lock.name: lock.token}
                 for name, token in tokens.items():
                     part = Part(grant, name, token)
-                    level = levels.get(watch.group_of(name), HARDENED_LEVEL)  # The group may have been added since.
-                    terms = Terms("shared" if shared else "exclusive", confirms=level >= 2)
+                    terms = Terms("shared" if shared else "exclusive")
                     asks.append(watch.asks(program.process, part, terms, program.who, floors.get(name, 0)))
                     asks[-1].granted()
                 asks[0].expect_report(grant)

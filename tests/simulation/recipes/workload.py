@@ -20,7 +20,7 @@ from tests.simulation.recipes.program import Program, Recipe
 from tests.simulation.recipes.trees import Trees
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import Watch
-from tests.simulation.workload import Applier, SdkWorker, Worker
+from tests.simulation.workload import TROUBLE, Applier, SdkWorker, Worker
 
 RECIPES: dict[str, type[Recipe]] = {
     "claims": Claims, "lock_all": LockSets, "election": Elections, "tree": Trees, "gate": Gates, "once": Jobs,
@@ -65,7 +65,7 @@ class Recipes:
                 await recipe.when_calm(program)
                 recipe.reached(f"{name} checked after the faults")
                 break
-            except recipe.trouble as error:
+            except TROUBLE as error:
                 if isinstance(error, holdfast.QuotaExceeded) and recipe.plan.total:
                     recipe.reached("no quota for the last checks")  # marks may fill it for good
                     break
@@ -94,7 +94,7 @@ class _Worker:
         try:
             async with patience:
                 await getattr(recipe, step.what)(program, step)
-        except recipe.trouble as error:
+        except TROUBLE as error:
             recipe.world.note(f"{program.who} gets {error!r}")
             recipe.world.count(f"outcome: {type(error).__name__}")
         except TimeoutError:

@@ -1,0 +1,40 @@
+"""The two ways in which a group's level rises: its leader's raise to the serving level, and the operator's upgrade."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from unittest import mock
+
+from holdfast_common.protocol.levels import NEWEST
+from tests.simulation.change_plans import BLOWS
+from tests.simulation.plan import Ambush, Plan
+
+RAISED_FIRST = "a group serves only after its raise"
+RAISE_PROPOSED = "raise proposed"
+"""The moment at which a leader appends an entry to a group that is below the serving level."""
+VICTIMS = ("leader", "leader", "subject", "all")
+"""The nodes that an ambush can hit. The subject is a follower, which then misses the raise."""
+
+
+def with_interrupted_raise(plan: Plan) -> Plan:
+    """Add faults that wait for a raise, which would otherwise be over before the first fault."""
+    chance = random.Random(f"{plan.seed}/raise")
+    ambushes = (
+        Ambush(RAISE_PROPOSED, chance.choice(VICTIMS), chance.choice(BLOWS), skips, round(chance.random(), 3))
+        for skips in chance.sample(range(4), 2)
+    )
+    return replace(plan, ambushes=(*plan.ambushes, *ambushes))
+
+
+@contextmanager
+def serving_below_newest() -> Iterator[None]:
+    """Act as a release that has added a level, because the operator's upgrade has nothing to do in any other."""
+    with ExitStack() as patches:
+        for name, module in list(sys.modules.items()):
+            if name.startswith(("holdfast", "tests.simulation")) and "SERVING_LEVEL" in vars(module):
+                patches.enter_context(mock.patch.object(module, "SERVING_LEVEL", NEWEST - 1))
+        yield
