@@ -30,7 +30,6 @@ from holdfast_common.protocol.messages import GroupRecord, MetaRecord, NodeRecor
 from holdfast_common.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES, new_key
 from holdfast_common.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, TenantState
 from holdfast_common.protocol.text.addresses import split_address
-from holdfast_common.protocol.text.values import file_text
 from holdfast_common.servers.formation import (
     FormationError,
     FormationFile,
@@ -264,7 +263,7 @@ def update_version(disk: Disk) -> None:
     exists that has not been removed from the cluster, the file must have ``VERSION_WITH_SIBLINGS``.
     """
     formation, _ = load_directory(disk)
-    stored = msgspec.json.decode(file_text(disk.read(FORMATION_FILE)), type=_Versioned)
+    stored = msgspec.json.decode(disk.read(FORMATION_FILE), type=_Versioned)
     if (stored.version == VERSION_WITH_SIBLINGS) != _has_siblings(disk):
         disk.lock()
         overwrite_formation(disk, formation)
@@ -286,7 +285,7 @@ def _load_formation(read: Callable[[], bytes], path: str) -> Formation:
         raise unreadable_error(path, _error_text(error)) from None
     version = None
     with suppress(*DECODE_ERRORS):  # decode_formation reports these errors below
-        header = msgspec.json.decode(file_text(raw), type=_Versioned)
+        header = msgspec.json.decode(raw, type=_Versioned)
         version = header.formation_version if header.version == VERSION_WITH_SIBLINGS else header.version
         if version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
             known = f"{VERSION_OF_LEVEL_1} and {FORMATION_VERSION}"

@@ -72,7 +72,7 @@ def test_date_or_unix_time_is_not_read_as_age(text: str) -> None:
     assert parse_time_option_ms(text, NOW_MS) == CHRISTMAS_MS
 
 
-@pytest.mark.parametrize("age_s", [2000, 86_400, 2_592_000, 31_536_000])
+@pytest.mark.parametrize("age_s", [2026, 86_400, 2_592_000, 31_536_000])
 def test_plain_number_of_seconds_is_an_age(age_s: int) -> None:
     assert parse_time_option_ms(str(age_s), NOW_MS) == NOW_MS - 1000 * age_s
 
@@ -80,11 +80,10 @@ def test_plain_number_of_seconds_is_an_age(age_s: int) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("20261327", "no such date"), ("25122026", "could be a date"), ("2026", "could be a date"),
-        ("202612", "could be a date"), ("2026-12-25 09:30", "add the time zone"), ("25.12.2026", "write 2026-08-01"),
+        ("20261327", "no such date"), ("2026-12-25 09:30", "add the time zone"), ("25.12.2026", "write 2026-08-01"),
         ("1e308", "1970"), ("9999-12-31T23:59:59-12:00", "9999"),
     ],
 )  # fmt: skip
-def test_ambiguous_or_impossible_time_is_rejected_with_its_cause(text: str, cause: str) -> None:
+def test_incomplete_or_impossible_time_is_rejected_with_its_cause(text: str, cause: str) -> None:
     with pytest.raises(typer.BadParameter, match=cause):
         parse_time_option_ms(text, NOW_MS)

@@ -150,12 +150,7 @@ async def test_client_connects_with_quotes_and_newlines_in_environment(
         ("holdfast://a:1,b:2/", [("a", 1), ("b", 2)]),
         ("holdfast://[::1]", [("::1", 8420)]),
         ("holdfast://[::1]:9", [("::1", 9)]),
-        ("holdfast://::1", [("::1", 8420)]),
-        ("holdfast://2001:db8::5,[2001:db8::6]:7", [("2001:db8::5", 8420), ("2001:db8::6", 7)]),
-        ("holdfast://fe80::1%eth0", [("fe80::1%eth0", 8420)]),
-        ("holdfast://::1:18420", [("::1", 18420)]),
-        ("holdfast://1:2:3:4:5:6:7:8:8420", [("1:2:3:4:5:6:7:8", 8420)]),
-        ("holdfast://1:2:3:4:5:6:7:8420", [("1:2:3:4:5:6:7:8420", 8420)]),
+        ("holdfast://[fe80::1%eth0],[2001:db8::6]:7", [("fe80::1%eth0", 8420), ("2001:db8::6", 7)]),
     ],
 )
 def test_url_is_parsed_into_hosts_and_ports(typed: str, hosts: list[tuple[str, int]]) -> None:
@@ -165,7 +160,7 @@ def test_url_is_parsed_into_hosts_and_ports(typed: str, hosts: list[tuple[str, i
 @pytest.mark.parametrize(
     ("typed", "told"),
     [
-        ("holdfast://::1:8420", r"write \[::1\]:8420 or \[::1:8420\]"),
+        ("holdfast://::1:8420", r"or \[::1\]:8420"),
         ("holdfast://[::1", "not host:port"),
         ("holdfast://[::1]8420", "not host:port"),
         ("holdfast://[a]:1", "not host:port"),

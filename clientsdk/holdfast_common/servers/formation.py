@@ -14,7 +14,6 @@ from holdfast_common.protocol.messages import GroupRecord, NodeRecord
 from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.security.cluster_names import parse_cluster_name
 from holdfast_common.protocol.text.addresses import split_address
-from holdfast_common.protocol.text.values import file_text
 
 MOVE_ADVICE: Final = (
     "move each data directory to its host and delete the original: a copy that is started again after a disk is lost "
@@ -109,7 +108,7 @@ def unreadable_error(path: str, reason: str) -> FormationError:
 def decode_formation(raw: bytes, path: str, kind: type[File]) -> File:
     """Decode and validate a formation. ``path`` names the file in the message of a :class:`FormationError`."""
     try:
-        formation = msgspec.json.decode(file_text(raw), type=kind)
+        formation = msgspec.json.decode(raw, type=kind)
     except DECODE_ERRORS as error:
         raise FormationError(f"{path} is not a formation file ({error}); restore it from another node's copy") from None
     try:

@@ -661,8 +661,7 @@ def _split_list(text: str) -> list[str]:
 
 def _parse_value(setting: Setting, text: Any, source: str) -> Any:
     def parse(item: str) -> Any:
-        # A path is cleaned by its parser, and only if no file has the exact name.
-        return setting.parse(item if setting.metavar in ("FILE", "DIR", "PATH") else clean_input(item))
+        return setting.parse(clean_input(item))
 
     try:
         return tuple(map(parse, text)) if setting.repeatable else parse(text)

@@ -12,7 +12,6 @@ import msgspec
 from holdfast_common.protocol._durable import full_sync
 from holdfast_common.protocol.frames import DECODE_ERRORS
 from holdfast_common.protocol.levels import NEWEST
-from holdfast_common.protocol.text.values import file_text
 from holdfast_shard.formation import Formation
 
 from .errors import RecordUnusable
@@ -64,7 +63,7 @@ def load_record(store: RecordStore) -> Record | None:
     if (data := store.read()) is None:
         return None
     try:
-        record = msgspec.json.decode(file_text(data), type=Record)
+        record = msgspec.json.decode(data, type=Record)
         record.formation.check()
         if len(record.addresses) != len(record.formation.nodes):
             raise ValueError("it must have one address for each node")

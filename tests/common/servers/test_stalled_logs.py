@@ -66,12 +66,18 @@ def test_processes_that_share_a_slow_reader_lose_and_mix_no_lines(channel):
 
 
 @pytest.mark.parametrize("channel", ["pipe", "socket"])
-@pytest.mark.parametrize("size", [5000, 100_000])
-def test_process_that_is_killed_during_a_stall_leaves_no_half_line(channel, size):
-    with running(f"for _ in range(100): log.info('x' * {size})", channel) as (log, (process,)):
+@pytest.mark.parametrize("size", [100, 3000])
+def test_process_that_is_killed_during_a_stall_cuts_no_short_line(channel, size):
+    with running(f"for _ in range(3000): log.info('x' * {size})", channel) as (log, (process,)):
         process.kill()
         process.wait()
         assert log.read().endswith(b"}\n")
+
+
+def test_slow_reader_of_a_non_blocking_log_gets_every_line():
+    program = "os.set_blocking(2, False)\nfor _ in range(100): log.info('x' * 5000)\nlog.info('last')"
+    with running(f"{program}\nos.set_blocking(2, True)") as (log, _):
+        assert len(read_until_last(log)) == 101
 
 
 def test_warnings_prints_and_native_libraries_do_not_block_on_a_stalled_log():

@@ -293,7 +293,7 @@ def test_startup_failures_report_cause_and_exit_code(cluster: Cluster, tmp_path:
         ("nonsense", "HOST:PORT"),
         (":7001", "HOST:PORT"),
         ("no.such.host.invalid:7001", "cannot listen on no.such.host.invalid:7001"),
-        ("a..b:7001", "separated by dots"),
+        ("a..b:7001", "one host name or IP address"),
     ],
 )
 def test_invalid_listen_address_is_usage_error(listen: str, words: str, tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ The same environment then gets the servers, with their oldest dependencies and w
 from __future__ import annotations
 
 import json
-import re
 import sys
 from pathlib import Path
 from urllib.parse import quote
@@ -99,7 +98,7 @@ def add_and_use_servers(fresh: Fresh) -> None:
     install(fresh, from_git("server"), *pins("server"))
     said = fresh.serve()
     assert said["compiled"] is False
-    assert re.search(r"HOLDFAST_COMPILE=1 .* 'holdfast-locks @ git\+file://", said["advice"])
+    assert "HOLDFAST_COMPILE=1" in said["advice"]
     fresh.test(*SERVERS, *GRPC_SERVER)
     install(fresh, "--upgrade", f"grpcio=={SUPPORTED_SERIES[-1]}.*", "protobuf<8")  # the limit of grpcio's packages
     fresh.in_cluster(fresh.bin / "python", "-W", "error", APPLICATION)

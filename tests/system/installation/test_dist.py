@@ -95,7 +95,7 @@ def test_compiled_wheel_needs_no_compiler_and_passes_same_tests_as_sources(dist:
     for pure in ("", "1", ""):  # on the same disk
         runs = fresh.serve(HOLDFAST_PURE_PYTHON=pure)
         assert runs["compiled"] is not bool(pure)
-        assert runs["advice"].endswith("unset HOLDFAST_PURE_PYTHON") if pure else runs["advice"] is None
+        assert runs["advice"].endswith("without HOLDFAST_PURE_PYTHON") if pure else runs["advice"] is None
 
     fresh.test("-k", "not mutant and not seeded", *ALIKE)
     fresh.test(*CONTRACTS)

@@ -119,8 +119,7 @@ def as_file(text: str) -> Iterator[Path]:
 
 def _split_blocks(name: str, data: bytes, converter: str) -> list[tuple[str, str]]:
     """Return the label and body of each PEM block. Text between the blocks, such as a byte-order mark, is ignored."""
-    # Without the zero bytes, a UTF-16 file that was appended to another file is readable too.
-    text = file_text(data, "replace").replace("\0", "")
+    text = file_text(data, "replace")
     if not text.strip():
         raise TlsUnusable(f"{name} is empty")
     _, *parts = text.split(_BEGIN)
@@ -128,6 +127,8 @@ def _split_blocks(name: str, data: bytes, converter: str) -> list[tuple[str, str
         raise TlsUnusable(
             f"{name} must be PEM, got binary DER or PKCS#12: convert it with '{converter}' or 'openssl pkcs12 -nodes'"
         )
+    if "\0" in text:  # Otherwise a CA that PowerShell's >> has appended would be ignored.
+        raise TlsUnusable(f"{name} is binary or mixes UTF-8 and UTF-16: save it as text in one encoding")
     matches = [match for part in parts if (match := _BLOCK.match(part))]
     last_line = text.rpartition("\n")[2]
     if len(matches) < len(parts) or (last_line and _BEGIN.startswith(last_line)):
@@ -142,8 +143,7 @@ def _describe_blocks(blocks: list[tuple[str, str]]) -> str:
 
 
 def _decode_block(body: str) -> bytes:
-    """Decode a block's body. Line breaks may be missing, or escaped as in a JSON string."""
-    return base64.b64decode(re.sub(r"\s|\\[rn]", "", body), validate=True)
+    return base64.b64decode("".join(body.split()), validate=True)
 
 
 def _encode_block(label: str, der: bytes) -> str:

@@ -14,8 +14,7 @@ def parse_toml(data: bytes) -> dict[str, Any]:
     import tomllib  # noqa: PLC0415 - most programs have no file
 
     try:
-        # Files that were joined with cat have a byte-order mark at the start of each part.
-        return tomllib.loads(re.sub(r"(?m)^\ufeff+", "", file_text(data)))
+        return tomllib.loads(file_text(data))
     except UnicodeDecodeError:
         raise ValueError("is not valid UTF-8: save it in that encoding") from None
     except (ValueError, RecursionError) as error:

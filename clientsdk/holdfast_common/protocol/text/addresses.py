@@ -6,6 +6,7 @@ host, because it also reads the addresses that earlier releases stored.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
 import socket
@@ -20,9 +21,8 @@ SET_BY_KUBERNETES: Final = r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT(_\d+_.+
 matches the part of the name after ``HOLDFAST_``."""
 HOST_CHARS_MAX: Final = 253
 
-_LABELS: Final = re.compile(r"([a-z0-9_][a-z0-9_-]{0,62}\.)*[a-z0-9_][a-z0-9_-]{0,62}\.?")
-_TWO_ENCODINGS: Final = frozenset("\u00df\u1e9e\u03c2\u200c\u200d")
-"""The characters that IDNA 2003, which Python implements, and IDNA 2008, which browsers use, map to different hosts."""
+_NAME: Final = re.compile(r"(?![0-9.]+$)(\w[\w-]*\.)*\w[\w-]*\.?", re.ASCII)
+"""A host name. Digits alone are none, because the resolver would read ``010.1`` as the address 8.0.0.1."""
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 
@@ -47,10 +47,9 @@ def parse_host(text: str, *, wildcard: bool = False) -> str:
     """
     host = clean_input(text)
     star = "*." if wildcard and host.startswith("*.") else ""
-    try:
-        return star + _normalize_host(host.removeprefix(star))
-    except ValueError as error:
-        raise ValueError(f"must be a host name or an IP address, got {quoted(text)}: {error}") from None
+    if name := _normalize_host(host.removeprefix(star)):
+        return star + name
+    raise ValueError(f"must be one host name or IP address, without a scheme or a port, got {quoted(text)}")
 
 
 def parse_host_port(text: str, *, port_min: int = 1, port_default: int | None = None) -> tuple[str, int]:
@@ -59,15 +58,17 @@ def parse_host_port(text: str, *, port_min: int = 1, port_default: int | None = 
     The port may be omitted if there is a ``port_default``. Pass ``port_min=0`` for a listening address.
     """
     address = clean_input(text)
-    if "://" in address:
-        raise ValueError(f"{quoted(text)} is not HOST:PORT: leave out the scheme")
-    if port_default is not None:
-        address = _with_port(address, port_default)
+    if port_default is not None and (":" not in address or address.endswith("]")):
+        address = f"{address}:{port_default}"
     port = split_address(address, port_min=port_min)[1]
-    try:
-        return _normalize_host(address.rpartition(":")[0]), port
-    except ValueError as error:
-        raise ValueError(f"{quoted(text)} is not HOST:PORT: {error}") from None
+    host = _normalize_host(address.rpartition(":")[0])
+    # Without brackets, the last part of an IPv6 address would be taken for the port.
+    if host is None or (":" in host and not address.startswith("[")):
+        raise ValueError(
+            f"{quoted(text)} is not HOST:PORT: write one host name or IP address without a scheme, "
+            "as in example.com:8420, 10.0.0.1:8420 or [::1]:8420"
+        )
+    return host, port
 
 
 def parse_addresses(text: str) -> list[str]:
@@ -99,63 +100,19 @@ def parse_origin(text: str) -> str:
     return f"{scheme}://{address.removesuffix(f':{default}')}"
 
 
-def _with_port(address: str, default: int) -> str:
-    """Append the default port to an address that has none."""
-    if ":" not in address or address.endswith("]"):
-        return f"{address}:{default}"
-    if not _is_ipv6(address):
-        return address
-    host, _, last = address.rpartition(":")
-    if len(last) == 4 and last.isdecimal() and int(last) and _is_ipv6(host):
-        raise ValueError(f"{quoted(address)} is ambiguous: write [{host}]:{last} or [{address}]")
-    return f"[{address}]:{default}"
-
-
-def _normalize_host(host: str) -> str:
-    """Return the normal form of a host, or raise ``ValueError`` with the reason why it is not one."""
+def _normalize_host(host: str) -> str | None:
+    """Return the normal form of a host, or None if it is not one."""
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    if _is_ipv6(bare):
-        return bare
-    checks = (
-        (not bare, "the host is empty"),
-        (contains_api_key(bare), "it is an API key"),
-        ("://" in bare, "leave out the scheme"),
-        ("@" in bare, "leave out the user and password"),
-        ("," in bare or len(bare.split()) > 1, "give each host separately, without commas or spaces"),
-        ("/" in bare, "leave out the slash and what follows it"),
-        (bare.count(":") == 1 or "]:" in bare, "a host has no port"),
-        (":" in bare, "the IPv6 address is invalid"),
-        (not _TWO_ENCODINGS.isdisjoint(bare), "the name has two encodings, so write its xn-- form"),
-    )
-    for failed, problem in checks:
-        if failed:
-            raise ValueError(problem)
+    if contains_api_key(bare):  # It would pass for a name, and be sent to the name server.
+        return None
+    with contextlib.suppress(ValueError):
+        if bare.isascii() and ipaddress.ip_address(bare):  # ipaddress allows any characters in an IPv6 zone.
+            return bare
     try:
-        name = (bare if bare.isascii() else bare.encode("idna").decode()).lower()
+        name = bare.encode("idna").decode().lower()
     except UnicodeError:
-        name = ""
-    if len(name.removesuffix(".")) > HOST_CHARS_MAX or not _LABELS.fullmatch(name):
-        raise ValueError("a name consists of parts of 1 to 63 letters, digits and hyphens, separated by dots")
-    if re.fullmatch(r"[0-9.]+", name):
-        _check_ipv4(name)
-    return name
-
-
-def _check_ipv4(name: str) -> None:
-    if any(part.startswith("0") and int(part) > 7 for part in name.split(".")):
-        raise ValueError("leave out the leading zeros, which make a number octal")
-    try:
-        socket.inet_aton(name)
-    except OSError:
-        raise ValueError("the IPv4 address is invalid") from None
-
-
-def _is_ipv6(text: str) -> bool:
-    try:
-        ipaddress.IPv6Address(text)
-    except ValueError:
-        return False
-    return text.isascii()
+        return None
+    return name if len(name.removesuffix(".")) <= HOST_CHARS_MAX and _NAME.fullmatch(name) else None
 
 
 def join_address(host: str, port: int) -> str:

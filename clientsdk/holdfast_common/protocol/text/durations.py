@@ -23,7 +23,6 @@ _UNIT_NAMES: Final = {
 _UNITS: Final = {name: size for size, names in _UNIT_NAMES.items() for name in names.split()}
 _PART: Final = re.compile(r"(\+?[\d_.]+(?:[eE][-+]?\d+)?)\s*([a-zA-Z]*)\s*")
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d|(19[7-9]|2[01]\d)\d{5}")
-_PARTIAL_DATE: Final = re.compile(r"20[2-9]\d(0[1-9]|1[0-2])?")
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
 
@@ -50,7 +49,7 @@ def parse_time_ms(text: str, now_ms: int) -> int:
     """Parse a point in time and return it as Unix time in milliseconds.
 
     The text is an RFC 3339 timestamp, a date (its start in UTC), a Unix time in seconds or milliseconds, or a duration
-    before ``now_ms``. Raises ``ValueError`` for any other format, an ambiguous value, or a time before 1970.
+    before ``now_ms``. Raises ``ValueError`` for any other format, or a time before 1970.
     """
     try:
         unix_ms = _to_unix_ms(clean_input(text), now_ms)
@@ -73,13 +72,8 @@ def _to_unix_ms(text: str, now_ms: int) -> float:
         moment = datetime.datetime.fromisoformat(text.upper())
         if moment.tzinfo is not None:
             return 1000 * moment.timestamp()
-        if not text.isdecimal():
-            advice = "add the time zone, as in 2026-08-01T09:30:00Z or 2026-08-01T11:30:00+02:00"
+        advice = "add the time zone, as in 2026-08-01T09:30:00Z or 2026-08-01T11:30:00+02:00"
     try:
-        age_s = parse_duration_s(text)
+        return now_ms - 1000 * parse_duration_s(text)
     except ValueError:
         raise ValueError(advice) from None
-    # A long number is more likely a date in another order than an age, unless it is a whole number of hours.
-    if text.isdecimal() and (_PARTIAL_DATE.fullmatch(text) or (len(text) >= 8 and age_s % 3600)):
-        raise ValueError(f"it could be a date or a number of seconds, so {advice}")
-    return now_ms - 1000 * age_s

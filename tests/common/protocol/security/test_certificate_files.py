@@ -64,7 +64,6 @@ def key_as(encoding, form, encryption):
         lambda data: data.decode().encode("utf-16-be"),
         lambda data: "Bag Attributes: für\n".encode("latin-1") + data.rstrip(),
         lambda data: data.replace(b"\n", b"\n    "),
-        lambda data: data.replace(b"\n", b"\\n"),
     ],
 )
 def test_pem_is_understood_however_it_was_saved(files, saved):
@@ -100,6 +99,8 @@ PEM, DER, FORMS = serialization.Encoding.PEM, serialization.Encoding.DER, serial
         ("ca", lambda data: data + data[:8], "half written"),
         ("ca", lambda data: data[100:] + data, "no BEGIN line"),
         ("certificate", lambda data: data[:93] + data[158:], "damaged"),
+        ("certificate", lambda data: data.replace(b"\n", b"\\n"), "damaged"),
+        ("ca", lambda data: data + data.decode().encode("utf-16"), "mixes UTF-8 and UTF-16"),
         ("certificate", lambda data: ssl.PEM_cert_to_DER_cert(data.decode()), "DER"),
         ("key", key_as(DER, FORMS.PKCS8, serialization.NoEncryption()), "DER"),
         ("key", key_as(PEM, FORMS.PKCS8, PASSWORD), "encrypted"),

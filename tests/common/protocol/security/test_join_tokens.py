@@ -10,7 +10,7 @@ from holdfast_common.protocol.security.join_tokens import JoinToken, new_join_to
 TOKEN = JoinToken("0123456789abcdef", "00112233aabb", "_-" + "S" * 41)
 
 
-@pytest.mark.parametrize("pasted", ["{}", " {}\r\n", '"{}"', "\ufeff'{}'\n"])
+@pytest.mark.parametrize("pasted", ["{}", " {}\r\n", '"{}"', "'{}'\n"])
 def test_token_is_parsed_as_people_paste_it(pasted):
     for token in (TOKEN, new_join_token(TOKEN.cluster)):
         assert parse_join_token(pasted.format(token.text)) == token

@@ -45,7 +45,7 @@ def test_port_0_is_allowed_for_listening() -> None:
     ("text", "host"),
     [
         ("Bücher.example", "xn--bcher-kva.example"), ("[::1]", "::1"), (" 'db_1.local.'\r\n", "db_1.local."),
-        ("fe80::1%Eth0", "fe80::1%Eth0"), ("127.1", "127.1"),
+        ("fe80::1%Eth0", "fe80::1%Eth0"), ("10.0.0.1", "10.0.0.1"), ("1.example", "1.example"),
     ],
 )  # fmt: skip
 def test_typed_host_is_normalized(text: str, host: str) -> None:
@@ -53,20 +53,21 @@ def test_typed_host_is_normalized(text: str, host: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"),
+    "text",
     [
-        ("a,b", "separately"), ("a:8420", "no port"), ("[::1]:1", "no port"), ("http://a", "scheme"), ("a/", "slash"),
-        ("a..b", "separated by dots"), ("m\udcfcller", "letters"), ("010.0.0.1", "octal"), ("1.2.3.256", "IPv4"),
-        ("1::2::3", "IPv6"), ("faß.example", "xn--"), ("*.example", "letters"), ("", "empty"),
+        "a,b", "a:8420", "[::1]:1", "http://a", "a/", "a..b", "m\udcfcller", "010.0.0.1", "1.2.3.256", "127.1",
+        "1::2::3", "fe80::1%\udcfc", "*.example", "", "-a", "a" * 64, "a." * 127 + "a",
     ],
-    ids=ascii,
+    ids=lambda text: ascii(text[:20]),
 )  # fmt: skip
-def test_invalid_host_is_rejected_with_its_cause(text: str, cause: str) -> None:
-    with pytest.raises(ValueError, match=cause):
+def test_invalid_host_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="must be one host name or IP address"):
         parse_host(text)
 
 
-@pytest.mark.parametrize("text", ["http://a:1", "a:1,b:2", "a:1:2", "::1", "user@a:1", "a b:1", "a:" + "1" * 30])
+@pytest.mark.parametrize(
+    "text", ["http://a:1", "a:1,b:2", "a:1:2", "::1", "2001:db8::1:2", "user@a:1", "a b:1", "a:" + "1" * 30]
+)
 def test_invalid_typed_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not HOST:PORT"):
         parse_host_port(text)

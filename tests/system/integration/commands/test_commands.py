@@ -347,7 +347,7 @@ PathFinder.find_spec = lambda name, *others: None if name == {package!r} else fi
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     done = holdfast(*command, environment={**environment_in(tmp_path), "PYTHONPATH": path})
     assert (done.returncode, done.stderr.count("\n")) == (78, 1), done.stderr
-    assert install_command(extra).split(" -m ")[-1] in done.stderr
+    assert install_command(extra) in done.stderr
 
 
 @pytest.mark.long

@@ -120,7 +120,7 @@ SAVED = '# Größe\n[tenants.12]  # a comment\ndisplay = "Café"'
         SAVED.encode("utf-8-sig"),
         SAVED.replace("\n", "\r\n").encode("utf-16"),
         codecs.BOM_UTF16_BE + SAVED.encode("utf-16-be"),
-        "# the first of two files\n".encode("utf-8-sig") + SAVED.encode("utf-8-sig"),
+        SAVED.encode("utf-16-le"),
     ],
 )
 def test_file_and_standard_input_work_as_people_save_them(operator, monkeypatch, content):

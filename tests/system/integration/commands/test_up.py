@@ -16,7 +16,6 @@ import pytest
 from holdfast._transport.discovery import Credentials
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
 from holdfast_cli.log_rotation import LOG_BYTES_MAX
-from holdfast_common.protocol.installation import compile_command
 from tests.cli.processes import gone
 from tests.support.ipv6 import why_no_ipv6
 from tests.support.optional import needs
@@ -71,10 +70,10 @@ def test_kill_9_leaves_no_process(up: Up) -> None:
 
 
 @pytest.mark.long
-def test_banner_has_operator_key_and_compile_command(up: Up) -> None:
+def test_banner_has_operator_key_and_advice_to_compile(up: Up) -> None:
     up.await_ready()
     assert f"export HOLDFAST_OPERATOR_KEY={up.credentials().operator_key}\n" in up.said()
-    assert re.search(rf"not compiled.*{re.escape(compile_command().split(' -m ')[-1])}\n", up.said())
+    assert re.search("not compiled.*HOLDFAST_COMPILE=1", up.said())
 
 
 def test_commands_in_another_terminal_find_cluster_without_settings(up: Up) -> None:

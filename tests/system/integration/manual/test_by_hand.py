@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_common.protocol.installation import compile_command
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.system.integration.running import Deployment, holdfast
@@ -71,7 +70,7 @@ def test_servers_exit_with_code_5_when_port_is_in_use(tmp_path: Path) -> None:
         first, second, *_, last = [json.loads(line) for line in lines]
         assert (first["event"], first["server"]) == ("the server starts", server)
         assert (second["event"], second["level"]) == ("the server is not compiled", "warning")
-        assert second["advice"].endswith(compile_command().split(" -m ")[-1])
+        assert "HOLDFAST_COMPILE=1" in second["advice"]
         assert {"event", "level", "timestamp"} <= first.keys()
         assert (last["event"], last["exit_code"]) == ("the server ends", 5)
         assert plain == f"holdfast {server}: {last['why']}"

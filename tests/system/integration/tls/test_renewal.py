@@ -138,7 +138,7 @@ async def test_change_of_ca_loses_no_lock_of_any_client(cluster, tmp_path, monke
 
 @pytest.mark.parametrize("host", ["a,b", "host:8420", "https://host", ""])
 def test_certs_refuses_a_value_that_is_no_host(tmp_path, host):
-    (tmp_path / "formation.json").write_text(json.dumps({"cluster": "c", "nodes": [[1]]}), "utf-8-sig")
+    (tmp_path / "formation.json").write_text(json.dumps({"cluster": "c", "nodes": [[1]]}))
     arguments = ["certs", "--formation", str(tmp_path / "formation.json"), "--out", str(tmp_path / "tls")]
     done = command(*arguments, "--host", host)
     assert (done.returncode, "--host must be" in done.stderr) == (64, True), done.stderr
