@@ -14,6 +14,7 @@ from tests.system.released.checkout import RELEASE_0_11, check_out
 from .results import ROOT
 
 LAST_RELEASE = "load-reports/0.11.0"
+RELEASED_SDK = f"--sdk {LAST_RELEASE}/clientsdk"
 BUILD = ".venv/compiled-packages"
 EARLIER_BUILD = "load-reports/7d55e7f1"
 """A compiled copy of a commit in which each group took a snapshot only after 16 MiB of its own log."""
@@ -89,10 +90,10 @@ ON_REQUEST = {
     "restart": Benchmark(13, f"loadtests.scale restart --builds '' {EARLIER_BUILD} --etcd", require_earlier_build),
     "elastic": Benchmark(
         12,
-        f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 --sdk {LAST_RELEASE}/clientsdk",
+        f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 {RELEASED_SDK}",
         unpack_last_release,
     ),
-    "restore": Benchmark(4, f"loadtests.restore --sdk {LAST_RELEASE}/clientsdk", unpack_last_release),
+    "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDK}", unpack_last_release),
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),

@@ -12,8 +12,6 @@ from pathlib import Path
 from tests.support.sources import PRODUCT
 
 PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
-"""The packages that every release has."""
-METRICS_PAGE = "docs/reference/metrics.md"
 
 
 class SetupError(Exception):
@@ -37,15 +35,6 @@ def build_tree(checkout: Path, revision: str, tree: Path) -> None:
         (tree / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(checkout / path, tree / path)
     (tree / ".venv").symlink_to(sys.prefix)  # commands in the docs start with .venv/bin
-    if (tree / METRICS_PAGE).exists():
-        _add_new_metrics(checkout / METRICS_PAGE, tree / METRICS_PAGE)
-
-
-def _add_new_metrics(current: Path, released: Path) -> None:
-    """Append the rows of later metrics to a release's page, because its tests reject any undocumented metric."""
-    text = released.read_text()
-    rows = re.finditer(r"(?m)^\| (`holdfast_\w+`) \|.*\n", current.read_text())
-    released.write_text(text + "".join(row[0] for row in rows if row[1] not in text))
 
 
 def verify_tree(checkout: Path, tree: Path) -> None:

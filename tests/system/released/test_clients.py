@@ -97,10 +97,8 @@ def command_of(language, tree, folder):
     if language == "java":
         subprocess.run(["javac", "-d", folder, clients / "java/Holdfast.java", programs / "Program.java"], check=True)
         return ["java", "-cp", folder, "Program"]
-    return [
-        language,
-        programs / {"node": "program.mjs", "php": "program.php", "ruby": "program.rb", "sh": "program.sh"}[language],
-    ]
+    suffix = {"node": "mjs", "php": "php", "ruby": "rb", "sh": "sh"}[language]
+    return [language, programs / f"program.{suffix}"]
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_full_run_and_workflow_have_every_stage():
     assert sorted(stages_in(DEFAULT_RUN)) == sorted(STAGES)
 
 
-def test_each_change_runs_the_linters_the_holders_the_wheel_and_the_edited_tests():
+def test_each_change_runs_the_linters_the_holders_the_wheel_and_the_released_examples():
     targets = targets_of(stages_in(EACH_CHANGE))
     assert {"check", *suites.FAST, "test-long", "holders", "wheel", "compatibility"} <= targets
 

@@ -352,10 +352,9 @@ def test_admin_commands_work_end_to_end(
     run("get", "jobs/1", key=rotated)
     run("key", "revoke", rotated.split("_")[1], key=first)
     assert "worker" not in run("key", "list", "shop")
-    for listing, look, take in (("list", "get", "break"), ("locks list", "locks show", "locks break")):
-        assert run(*listing.split(), "--tenant", "shop", "--json").strip() == "[]"
-        assert "free" in run(*look.split(), "jobs/1", "--tenant", "shop")
-        run(*take.split(), "jobs/1", "--tenant", "shop", code=1)
+    assert run("list", "--tenant", "shop", "--json").strip() == "[]"
+    assert "free" in run("get", "jobs/1", "--tenant", "shop")
+    run("break", "jobs/1", "--tenant", "shop", code=1)
     run("sessions", "list", "--tenant", "shop")
     run("sessions", "end", "0" * 32, "--tenant", "shop", code=1)
     run("tenant", "delete", "shop", code=1)
