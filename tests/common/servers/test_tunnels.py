@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.servers._tunnels import SEGMENT_BYTES_MAX, WINDOW_BYTES, Segment, Tunnels
@@ -32,9 +31,9 @@ class Wire(asyncio.Transport):
 
 
 class Path:
-    """A tunnel from a router through node 1 to the target, which supports ``level``."""
+    """A tunnel from a router through node 1 to the target. Node 1 has only the peer ``connected``."""
 
-    def __init__(self, level: int = DISTRIBUTED_LEVEL) -> None:
+    def __init__(self, connected: int = TARGET) -> None:
         self.received: list[bytes] = []
         self.accepted: list[Connection] = []
         router, from_router, to_target, target = (self.connection() for _ in range(4))
@@ -42,8 +41,8 @@ class Path:
         self.wires = [Wire(router, from_router), self.onward, Wire(target, to_target), Wire(from_router, router)]
         middle = Forwarder(self.accept)
         middle.add_router(from_router)
-        middle.add_peer(TARGET, to_target, level)
-        Forwarder(self.accept).add_peer(1, target, DISTRIBUTED_LEVEL)
+        middle.add_peer(connected, to_target)
+        Forwarder(self.accept).add_peer(1, target)
         self.tunnel = self.connection()
         Tunnels(router).open(TARGET, self.tunnel)
 
@@ -86,8 +85,8 @@ async def test_lost_or_repeated_segment_closes_both_ends(copies: int, received: 
     assert [each.closed for each in (path.tunnel, *path.accepted)] == [True, True]
 
 
-async def test_tunnel_to_a_node_of_an_earlier_release_closes_without_reaching_it() -> None:
-    path = Path(HARDENED_LEVEL)
+async def test_tunnel_to_an_unconnected_node_closes() -> None:
+    path = Path(connected=TARGET + 1)
     path.tunnel.send(Msg.HELLO, 0, 0, b"")
     await path.deliver(stalled=path.onward)
     assert path.tunnel.closed

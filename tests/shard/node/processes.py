@@ -7,6 +7,7 @@ import json
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -30,11 +31,11 @@ def run(*arguments: str, timeout_s: float = 20) -> subprocess.CompletedProcess[s
 
 
 class NodeProcess:
-    def __init__(self, directory: Path, *extra: str) -> None:
+    def __init__(self, directory: Path, *extra: str, command: Sequence[str] = ("-m", "holdfast_shard")) -> None:
         self.directory = directory
         self._log = open(directory.parent / f"{directory.name}.log", "a")  # noqa: SIM115 - closed in stop
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "holdfast_shard", "node", "--data", str(directory), "--history-size", "0", *extra],
+            [sys.executable, *command, "node", "--data", str(directory), "--history-size", "0", *extra],
             stdout=subprocess.PIPE,
             stderr=self._log,
             text=True,

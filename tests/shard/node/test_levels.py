@@ -1,27 +1,99 @@
-"""Tests for raising the level of a node's groups during an upgrade."""
+"""Tests for raising the level of a node's groups: at its start, and with ``holdfast upgrade``."""
 
 from __future__ import annotations
 
+import contextlib
+import time
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.levels import NEWEST
+from holdfast_common.protocol.levels import NEWEST, OLDEST, SERVING_LEVEL
 from holdfast_common.protocol.messages import Msg, decode_optional_refusal, decode_roles
-from holdfast_shard.formation import FORMATION_FILE, VERSION_OF_LEVEL_1, new_formation, write_directory
+from holdfast_shard.formation import (
+    FORMATION_FILE,
+    VERSION_OF_LEVEL_1,
+    Formation,
+    new_formation,
+    read_formation,
+    write_directory,
+)
 from holdfast_shard.raft.disk import TEMPORARY_SUFFIX
-from tests.shard.node.processes import Caller, NodeProcess
+from tests.shard.node.processes import Caller, NodeProcess, run
 from tests.support.ports import free_addresses
+
+pytestmark = pytest.mark.suite("test-integration")
+
+NEXT_RELEASE = """
+import sys
+from holdfast_common.protocol import levels
+levels.SERVING_LEVEL -= 1
+from holdfast_shard.__main__ import main
+sys.exit(main())
+"""
+"""The program of a node that serves at two levels, as the release that adds the next level will."""
+
+
+def write_old_cluster(root: Path, nodes: int, level: int) -> Formation:
+    formation, *_ = new_formation(free_addresses(nodes), 1, nodes, int(time.time() * 1000))
+    version = VERSION_OF_LEVEL_1 if level == OLDEST else formation.version
+    formation = msgspec.structs.replace(formation, version=version, first_level=level, requires=level)
+    for record in formation.nodes:
+        write_directory(formation, record.node, root / f"node-{record.node}")
+    return formation
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*")}
+
+
+async def await_serving_level(node: NodeProcess, formation: Formation) -> None:
+    caller = Caller()
+    await caller.dial(node.address)
+    await caller.hello({"secret": formation.secret, "cluster": formation.cluster})
+    levels = dict.fromkeys((each.group for each in formation.groups), OLDEST)
+    while min(levels.values()) < SERVING_LEVEL:
+        kind, _, _, body = await caller.next()
+        if kind == Msg.ROLES:
+            levels |= {role.group: role.level for role in decode_roles(body)}
+
+
+@pytest.mark.parametrize("level", [OLDEST, SERVING_LEVEL - 1])
+def test_node_at_an_old_level_exits_unchanged_without_consent(tmp_path: Path, level: int) -> None:
+    write_old_cluster(tmp_path, 1, level)
+    before = files_in(tmp_path / "node-1")
+    done = run("node", "--data", str(tmp_path / "node-1"))
+    assert (done.returncode, files_in(tmp_path / "node-1")) == (3, before)
+    for words in (f"is at level {level}", "copy every data directory", "--raise-level", "upgrading.md"):
+        assert words in done.stderr
+
+
+async def test_node_follows_without_consent_only_once_a_majority_has_raised_the_level(tmp_path: Path) -> None:
+    formation = write_old_cluster(tmp_path, 3, OLDEST)
+    async with contextlib.AsyncExitStack() as stack:
+
+        def start(number: int, *options: str) -> NodeProcess:
+            node = NodeProcess(tmp_path / f"node-{number}", *options)
+            stack.callback(node.stop)
+            return node
+
+        stack.push_async_callback(Caller.close_all)
+        first = start(1, "--raise-level")
+        assert run("node", "--data", str(tmp_path / "node-3")).returncode == 3
+        start(2, "--raise-level")
+        await await_serving_level(first, formation)
+        await await_serving_level(start(3), formation)
+    assert read_formation(tmp_path / "node-3" / FORMATION_FILE).requires == SERVING_LEVEL
+    assert NodeProcess(tmp_path / "node-1").stop() == 0, "the consent is needed only once"
 
 
 async def test_upgrade_is_rejected_with_reason_when_disk_write_fails(tmp_path: Path) -> None:
-    formation, *_ = new_formation(free_addresses(1), 1, 1, 0)
-    formation = msgspec.structs.replace(formation, version=VERSION_OF_LEVEL_1, first_level=1, requires=1)
-    write_directory(formation, 1, tmp_path / "node")
-    in_the_way = tmp_path / "node" / f"{FORMATION_FILE}{TEMPORARY_SUFFIX}"
-    node = NodeProcess(tmp_path / "node")
+    formation = write_old_cluster(tmp_path, 1, NEWEST - 1)
+    in_the_way = tmp_path / "node-1" / f"{FORMATION_FILE}{TEMPORARY_SUFFIX}"
+    node = NodeProcess(tmp_path / "node-1", command=("-c", NEXT_RELEASE))
     try:
         in_the_way.mkdir()
         caller = Caller()
@@ -48,7 +120,7 @@ async def test_upgrade_is_rejected_with_reason_when_disk_write_fails(tmp_path: P
 async def test_routers_are_notified_of_new_group_level(tmp_path: Path) -> None:
     formation, *_ = new_formation(free_addresses(1), 1, 1, 0)
     write_directory(msgspec.structs.replace(formation, first_level=NEWEST - 1), 1, tmp_path / "node")
-    node = NodeProcess(tmp_path / "node")
+    node = NodeProcess(tmp_path / "node", command=("-c", NEXT_RELEASE))
     try:
         caller = Caller()
         await caller.dial(node.address)

@@ -138,7 +138,7 @@ async def test_replacement_for_lost_disk_catches_up(cluster: Cluster) -> None:
     first = await operate(caller, acquire)
     cluster.stop()
     survivors = [str(cluster.root / f"node-{number}") for number in (1, 3)]
-    replaced = run("replace", "--node", "2", "--data", *survivors, "--out", str(cluster.root / "node-2-new"))
+    replaced = run("replace", "--node", "2", *survivors, "--out", str(cluster.root / "node-2-new"))
     assert replaced.returncode == 0, replaced.stderr
     cluster.formation = json.loads((cluster.root / "node-1" / "formation.json").read_text())
     cluster.nodes = {

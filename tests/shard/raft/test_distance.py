@@ -144,11 +144,10 @@ def test_snapshot_resumes_on_a_new_connection() -> None:
     assert cluster.carried[1, 2] < 1.2 * 4e6
 
 
-def test_follower_does_not_make_an_older_leader_repeat_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Up to release 0.5.0, `nudge` repeated all chunks in flight."""
+def test_follower_responds_to_heartbeats_with_its_snapshot_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = sending_snapshot(0.15, 20, 3e6)
     cluster.run_until(lambda: cluster.replica(1).snapshot_transfer.confirmed_bytes(2) > 0)
-    monkeypatch.setattr(SnapshotTransfer, "on_beat_reply", lambda *_: pytest.fail("the leader would repeat chunks"))
+    monkeypatch.setattr(SnapshotTransfer, "on_beat_reply", lambda *_: pytest.fail("the follower sent no progress"))
     cluster.run_until(lambda: cluster.replica(2).has_state)
 
 

@@ -32,9 +32,6 @@ class Node:
         self.store, self.is_hung = store, False
         self.watch = RecorderWatch(self, has_replica)
 
-    def start(self) -> None:
-        pass
-
     def send(self, body: bytes, respond: Callable[[bytes], None]) -> None:
         self.store.replicas = 0 if self.watch.is_retired else 3
         if not self.is_hung:

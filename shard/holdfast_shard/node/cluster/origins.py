@@ -1,4 +1,4 @@
-"""The first state of the shard groups that are added to a running cluster (level 5 and later)."""
+"""The first state of the shard groups that are added to a running cluster."""
 
 from __future__ import annotations
 

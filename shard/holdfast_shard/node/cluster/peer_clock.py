@@ -21,7 +21,7 @@ _decode_times = decoder(tuple[_Seconds, _Seconds, _Seconds | None])
 
 
 class PeerClock:
-    """Sends this node's wall time, monotonic time and least lag in each PONG. Earlier releases send and read no body.
+    """Sends this node's wall time, monotonic time and least lag in each PONG.
 
     A *lag* is the receiver's monotonic time of a message minus the sender's. It is the delay plus the difference of
     those two clocks, which cancels out between the two directions.
@@ -38,8 +38,6 @@ class PeerClock:
         self._connection.send(Msg.PONG, 0, request_id, encode(times))
 
     def on_pong(self, group: int, request_id: int, body: bytes) -> None:
-        if not body:
-            return
         wall_s, sent_s, peer_lag_s = _decode_times(body)
         self._lags_s.append(self._clocks.monotonic() - sent_s)
         if peer_lag_s is not None:

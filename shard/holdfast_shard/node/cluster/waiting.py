@@ -133,12 +133,10 @@ class WaitingNode:
             except NotFound:
                 pass
             except CONNECTION_ERRORS as error:
-                # Earlier releases take the request for a newcomer's, and the rules for newcomers cover a conflict.
-                if not isinstance(error, Conflict):
-                    if is_final_refusal(error):
-                        raise JoinRefused(f"cannot join: {error}") from None
-                    errors[address] = error
-                    continue
+                if is_final_refusal(error):
+                    raise JoinRefused(f"cannot join: {error}") from None
+                errors[address] = error
+                continue
             if self._identity is not None:  # A FOUND may have arrived meanwhile.
                 self._on_cluster_found(identity, joined)
             return

@@ -164,13 +164,11 @@ class _LeaderPlan:
         group could renew no lease until it had caught up.
         """
         for group, source in find_leaders(self._replicas).items():
-            lost = self._needed_nodes(group, source).intersection(self._reports[source].lost_peers or ())
-            # A controller of release 0.5.0 would move the groups back.
+            lost = self._needed_nodes(group, source).intersection(self._reports[source].lost_peers)
             obstacles = {
                 node: self.obstacle(group, source, node)
                 for node in self._followers(group, source)
-                if self._reports[node].lost_peers is not None
-                and len(self._missing_links(group, source, node)) < len(lost)
+                if len(self._missing_links(group, source, node)) < len(lost)
             }
             if targets := [node for node, obstacle in obstacles.items() if not obstacle]:
                 self._move(group, source, self._best_target(group, targets), "link")

@@ -105,10 +105,8 @@ class RecorderWatch:
         self.is_meta_group_waiting = steps.is_meta_group_waiting
         if node in steps.retiring:
             self._retired_at = self._now() if self._retired_at is None else self._retired_at
-        elif self._retired_at is not None:
+        else:
             self._retired_at = None
-            if self._has_replica():
-                self._recorder.start()  # The courier of release 0.7.0 makes a retired recorder exit.
         if self._progress is None or steps.marks is None or not self._has_replica():
             return
         # A recorder that was away when the goal was set may have returned with most of the history.

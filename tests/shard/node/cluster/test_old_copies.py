@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol.errors import BadMessage, WrongCluster
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.levels import COORDINATING_LEVEL
 from holdfast_shard.formation import fill_directory, new_formation
 from holdfast_shard.node.cluster import old_copies, peers
 from holdfast_shard.node.cluster.old_copies import WRITES_FILE, OldCopy, WriteNumbers
@@ -85,19 +84,12 @@ async def test_old_copy_is_refused_by_restarted_peer_and_stays_stopped(cluster, 
     await until(lambda: cluster.nodes[2].peers.connections)
 
 
-async def test_no_write_numbers_are_stored_below_level_5(cluster):
-    await cluster.form(first_level=COORDINATING_LEVEL, requires=COORDINATING_LEVEL)
-    await cluster.stop(1, 2, 3)
-    assert not any(disk.exists(WRITES_FILE) for disk in cluster.disks.values())
-
-
 def numbers_on(disk, identities=None):
     """Return the write numbers of node 1, whose identity is "a" and which is at write 10."""
     identities = identities or {1: "a", 2: "b", 3: "c"}
     return WriteNumbers(
-        "a", disk, synced=lambda: 10, identities=lambda: identities, is_enabled=lambda: True, publish=pytest.fail,
-        on_old_copy=pytest.fail,
-    )  # fmt: skip
+        "a", disk, synced=lambda: 10, identities=lambda: identities, publish=pytest.fail, on_old_copy=pytest.fail
+    )
 
 
 @pytest.mark.parametrize("body", [encode({"c": 6}), b""], ids=["lower number", "from before the upgrade"])

@@ -22,9 +22,7 @@ from tests.support.ports import free_addresses
 
 
 def no_writes() -> WriteNumbers:
-    return WriteNumbers(
-        "", SimDisk(), synced=int, identities=dict, is_enabled=bool, publish=pytest.fail, on_old_copy=pytest.fail
-    )
+    return WriteNumbers("", SimDisk(), synced=int, identities=dict, publish=pytest.fail, on_old_copy=pytest.fail)
 
 
 @pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (SUPPORTED_LEVELS, True)])
@@ -92,7 +90,7 @@ async def test_node_keeps_searching_for_its_cluster_while_only_its_own_machine_i
         requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
-    hello = Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1)
+    hello = Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1, address="a:1")
     peers.on_accepted(hello, Connection(lambda *_: None, lambda *_: None))
     search = asyncio.create_task(peers.discover([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"]))
     with closing(server):

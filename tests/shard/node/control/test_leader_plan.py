@@ -191,12 +191,6 @@ def test_groups_do_not_return_to_a_link_that_has_just_been_repaired():
     assert not choose_steps(reports, History(), preferred={2}).transfers
 
 
-def test_broken_link_moves_no_group_to_a_node_of_release_0_5():
-    reports = cut_link(reports_of([2, 3]), 2, 3)
-    reports[1] = replace(reports[1], lost_peers=None)
-    assert not choose_steps(reports, History()).transfers
-
-
 def test_controller_explains_why_a_leader_stays_at_a_broken_link():
     steps = choose_steps(cut_link(reports_of([1, 2]), 2, 3), History({1: 5.0}))
     assert not steps.transfers
