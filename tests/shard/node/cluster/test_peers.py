@@ -12,6 +12,7 @@ from holdfast_common.protocol.levels import NEWEST, OLDEST, SUPPORTED_LEVELS
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Hello, Msg, Role, Welcome
 from holdfast_common.protocol.stream import Connection, pack
+from holdfast_common.servers.address_book import Addresses
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.cluster.members import Members
 from holdfast_shard.node.cluster.old_copies import WriteNumbers
@@ -31,7 +32,15 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
     came: asyncio.Queue[str] = asyncio.Queue()
 
     def greet(connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        said = Welcome(PROTOCOL_VERSION, formation.cluster, 0, 1, formation.node(1).identity, levels=levels)
+        said = Welcome(
+            PROTOCOL_VERSION,
+            formation.cluster,
+            0,
+            1,
+            formation.node(1).identity,
+            levels=levels,
+            members=encode(Addresses()),
+        )
         connection.send(Msg.WELCOME, 0, 0, encode(said))
 
     server = await asyncio.get_running_loop().create_server(
