@@ -38,7 +38,7 @@ Send = Callable[[object, int, int, int, bytes], None]
 """A callback that sends a message. Its arguments are the caller, message kind, group, request ID and body."""
 
 
-class Holder(NamedTuple):
+class HolderLease(NamedTuple):
     caller: object
     group: int
     client: int
@@ -151,14 +151,14 @@ class EmbeddedService:
             while group.due_ms <= self._clock_ms():
                 group.tick()
 
-    def holders(self, name: str) -> list[Holder]:
+    def holders(self, name: str) -> list[HolderLease]:
         """Return the holders of a lock. The list has the same length limit as when the lock is inspected."""
         slot = slot_of(TENANT, name)
         group = self._group_for_slot(slot)
         holders = group.machine.view(TENANT, slot, name, ReadBudget()).holders
-        return [Holder(group.callers[each.client], group.number, each.client, each.lease) for each in holders]
+        return [HolderLease(group.callers[each.client], group.number, each.client, each.lease) for each in holders]
 
-    def expire(self, holder: Holder) -> None:
+    def expire(self, holder: HolderLease) -> None:
         group = self._groups[holder.group]
         group.tick()
         group.machine.expire_unlogged(TENANT, holder.client, holder.lease)
