@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from pathlib import Path
@@ -12,7 +13,10 @@ import pytest
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.levels import NEWEST, OLDEST, SERVING_LEVEL
-from holdfast_common.protocol.messages import Msg, decode_optional_refusal, decode_roles
+from holdfast_common.protocol.limits import PROTOCOL_VERSION
+from holdfast_common.protocol.messages import Msg, Welcome, decode_optional_refusal, decode_roles
+from holdfast_common.protocol.stream import Connection
+from holdfast_common.protocol.text.addresses import split_address
 from holdfast_shard.formation import (
     FORMATION_FILE,
     VERSION_OF_LEVEL_1,
@@ -23,6 +27,7 @@ from holdfast_shard.formation import (
 )
 from holdfast_shard.raft.disk import TEMPORARY_SUFFIX
 from tests.shard.node.processes import Caller, NodeProcess, run
+from tests.support.polling import until
 from tests.support.ports import free_addresses
 
 pytestmark = pytest.mark.suite("test-integration")
@@ -88,6 +93,29 @@ async def test_node_follows_without_consent_only_once_a_majority_has_raised_the_
         await await_serving_level(start(3), formation)
     assert read_formation(tmp_path / "node-3" / FORMATION_FILE).requires == SERVING_LEVEL
     assert NodeProcess(tmp_path / "node-1").stop() == 0, "the consent is needed only once"
+
+
+async def test_meta_leader_sends_nothing_to_a_node_that_is_too_old(tmp_path: Path) -> None:
+    formation = write_old_cluster(tmp_path, 3, SERVING_LEVEL - 1)
+    old, received = formation.node(3), set()
+
+    def greet(connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+        received.add(kind)
+        welcome = Welcome(PROTOCOL_VERSION, formation.cluster, 0, 3, old.identity, levels=(OLDEST, SERVING_LEVEL - 1))
+        connection.send(Msg.WELCOME, 0, 0, encode(welcome))
+
+    def warnings() -> list[str]:
+        lines = [line for log in tmp_path.glob("*.log") for line in log.read_text().splitlines()]
+        return [line for line in lines if "quota shares" in line and "upgrade the peer" in line]
+
+    server = await asyncio.get_running_loop().create_server(
+        lambda: Connection(greet, lambda *_: None), *split_address(old.address)
+    )
+    with contextlib.closing(server), contextlib.ExitStack() as stack:
+        for number in (1, 2):
+            stack.callback(NodeProcess(tmp_path / f"node-{number}", "--raise-level").stop)
+        await until(warnings)
+    assert received == {Msg.HELLO}
 
 
 async def test_upgrade_is_rejected_with_reason_when_disk_write_fails(tmp_path: Path) -> None:

@@ -13,6 +13,15 @@ from holdfast_shard.formation import Formation
 from .members import Members
 
 
+def check_support(server: str, levels: tuple[int, int], required: int) -> None:
+    """Refuse a server that lacks the required level, because it would skip or misread that level's entries."""
+    if levels[1] < required:
+        raise VersionMismatch(
+            f"this cluster is at level {required}, but the {server} supports at most {levels[1]}:"
+            f" upgrade the {server} to this node's release"
+        )
+
+
 class ServerAdmission:
     """Checks a caller's HELLO. A check that fails raises the error that the caller should receive.
 
@@ -50,11 +59,7 @@ class ServerAdmission:
         return hello.role in (Role.NODE, Role.BALANCER) and self._members.layout.is_removed(hello.node)
 
     def check_levels(self, levels: tuple[int, int]) -> None:
-        if levels[1] < self._required_level():
-            raise VersionMismatch(
-                f"this cluster is at level {self._required_level()}, but the caller supports at most {levels[1]}:"
-                " upgrade the caller to this node's release"
-            )
+        check_support("caller", levels, self._required_level())
 
     def check_names(self, role: str, node: int, names: frozenset[str]) -> None:
         """Check that the names in the caller's certificate are valid for the role and the node that it claims."""
