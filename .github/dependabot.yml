@@ -7,7 +7,7 @@ updates:
     # The lower bounds in pyproject.toml are the oldest versions that work, so they must not follow the pins.
     versioning-strategy: increase-if-necessary
     ignore:
-      - dependency-name: setuptools # build-constraints.txt must keep a version that builds the earlier releases.
+      - dependency-name: setuptools # build-constraints.txt must keep a version that builds PySyncObj.
     groups:
       python:
         patterns: ["*"]

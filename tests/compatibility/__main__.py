@@ -17,13 +17,12 @@ from .tree import SetupError, build_tree, verify_tree
 
 EXAMPLE_TESTS = (
     "tests/system/integration/manual",
+    "--ignore=tests/system/integration/manual/test_by_hand.py",  # It runs no example, and imports a private name.
     "tests/system/integration/commands/test_pipelines.py::test_ci_job_of_the_guide_deploys_under_the_lock",
     "tests/system/integration/commands/test_tenant_apply.py::test_example_in_the_manual_runs_as_written",
     "tests/system/integration/commands/test_tenant_apply.py::test_own_plan_of_the_manual_sets_its_tenants_and_follows_edits",
     "tests/system/integration/tls/test_certs_command.py::test_commands_of_the_page_keep_the_names_and_the_token",
     "tests/system/contract/test_recipes_page.py",
-    "tests/system/languages/test_go.py::test_semaphore_in_the_readme_runs",
-    "tests/system/languages/test_java.py::test_semaphore_in_the_readme_runs",
     "tests/system/languages/test_javascript.py::test_recipes_in_the_readme_run",
     "tests/system/languages/test_php.py::test_readme_example_prints_the_metadata_of_a_semaphore",
     "tests/system/languages/test_ruby.py::test_readme_example_prints_the_metadata_of_a_semaphore",
@@ -32,6 +31,9 @@ EXAMPLE_TESTS = (
     "tests/sdk/fencing/test_postgresql_install.py::test_documented_command_fails_if_it_cannot_install",
     "tests/sdk/kit/test_page.py",
     "tests/sdk/recipes/test_cluster.py::test_example_in_recipes_guide_prints_documented_output",
+    # These come apart from the other languages to get a new cluster, because each leaves a permit of one semaphore.
+    "tests/system/languages/test_go.py::test_semaphore_in_the_readme_runs",
+    "tests/system/languages/test_java.py::test_semaphore_in_the_readme_runs",
 )
 
 
