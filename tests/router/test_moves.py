@@ -5,18 +5,19 @@ import itertools
 import os
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast.errors import OutcomeUnknown
 from holdfast_common.protocol.admin.cluster import SetCluster, ShowCluster
-from holdfast_common.protocol.admin.requests import BreakLock, ListSessions, ListUsage, ShowHistory, UpgradeCluster
+from holdfast_common.protocol.admin.requests import BreakLock, ListSessions, ListUsage, ShowHistory
 from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import GroupRecord, GroupRole, MetaDelta, Msg, SlotTable, decode_roles
 from holdfast_router.operations import requests
 from holdfast_router.operations.requests import Acquire, Check, CreateSession, EndSession, KeepSession, Release
+from holdfast_router.operations.sessions import service as session_service
 from tests.router.resp.raw_client import listening
 from tests.router.routers import Node
-from tests.support.polling import until
 
 pytestmark = pytest.mark.suite("test-integration")
 
@@ -66,16 +67,23 @@ async def test_break_follows_a_name_that_has_moved_but_its_retry_does_not(node, 
 
 @pytest.fixture
 async def own(tmp_path):
-    """A node with one lock group at level 4, and its router."""
-    node = Node(tmp_path / "cluster", 1, level=4)
+    """A node with one lock group, and its router."""
+    node = Node(tmp_path / "cluster", 1)
     router = await node.router()
     yield node, router
     await router.close()
     assert node.process.stop() == 0
 
 
+async def leave_unsealed(parts, last_group, opened, *, is_idempotent):
+    """Finish opening a session as routers did below level 5. Such sessions outlive the raise."""
+    incarnation = session_service._compute_incarnation(await session_service._read_initial_views(parts))
+    parts.key = replace(parts.key, incarnation=incarnation)
+    return await parts.call_groups(parts.renew, opened.answers, wait_longer=True)
+
+
 @pytest.mark.long
-async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own):
+async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own, monkeypatch):
     node, router = own
     names = [f"name/{number}" for number in range(20)]
 
@@ -101,9 +109,9 @@ async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own):
     async def new_session():
         return (await call("create_session", CreateSession(ttl_ms=600_000), request_id=os.urandom(16))).session
 
-    sessions = [await new_session()]
-    await call("administer", UpgradeCluster(), node.operator_key)
-    await until(lambda: all(role.level == NEWEST for role in router._groups.roles()), 20)
+    with monkeypatch.context() as patch:
+        patch.setattr(session_service, "_seal", leave_unsealed)
+        sessions = [await new_session()]
     sessions.append(await new_session())
     rounds = [await use_every_name_with(groups) for groups in (1, 2, 1)]
 
@@ -124,8 +132,6 @@ async def test_redis_keys_stay_usable_and_a_scan_continues_while_their_slots_mov
     def administer(request):
         return router.operations.administer(node.caller(router, node.operator_key), request)
 
-    await administer(UpgradeCluster())
-    await until(lambda: all(role.level == NEWEST for role in router._groups.roles()), 20)
     async with listening(router, node.key) as dial, asyncio.timeout(120):
         client = await dial()
         assert set(await client.pipeline(*(f"SET {name} mine NX" for name in names))) == {"+OK"}

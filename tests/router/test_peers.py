@@ -26,7 +26,7 @@ def node(tmp_path_factory):
 @pytest.fixture
 async def routers(node):
     started = [await node.router() for _ in range(3)]
-    await until(lambda: all(sum(other.is_peer for other in each.peers.others()) >= 2 for each in started))
+    await until(lambda: all(len(each.peers.others()) >= 2 for each in started))
     yield started
     for each in started:
         await each.close()
@@ -48,7 +48,7 @@ async def test_query_returns_responses_and_names_routers_that_cannot_respond(rou
     assert set(too_large.missing) == {second.own_record, third.own_record}
 
 
-async def test_starting_router_is_never_listed_as_one_of_an_earlier_release(node, routers):
+async def test_starting_router_is_listed_with_the_flags_that_0_11_0_requires(node, routers):
     observer, listed = routers[0].peers, set()
     await asyncio.sleep(BROADCAST_WINDOW_S)  # After that, the node sends each change at once.
     observer.on_change(lambda: listed.update(observer.others()))

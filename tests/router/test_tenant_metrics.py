@@ -13,7 +13,6 @@ import holdfast.admin
 import holdfast.sync
 from holdfast.errors import Forbidden, LockTimeout, Unavailable
 from holdfast_common.protocol._recipes import JobPage, QueuePage
-from holdfast_common.protocol.levels import NEWEST
 from holdfast_router import tenant_metrics
 from tests.router.routers import OTHER, PREFIXED, Node
 from tests.support.polling import until
@@ -62,7 +61,7 @@ async def shop(node):
             stack.push_async_callback(router.close)
             await router.listen("127.0.0.1", 0, None)
             await router.listen_http("127.0.0.1", 0, None)
-        await until(lambda: all(any(other.is_peer for other in each.peers.others()) for each in routers))
+        await until(lambda: all(each.peers.others() for each in routers))
         url = f"holdfast://{routers[0].address}"
         operator = await stack.enter_async_context(holdfast.admin.connect(url, node.operator_key))
         made = await operator.create_tenant(uuid4().hex, plan="unlimited")
@@ -248,10 +247,3 @@ async def test_forbidden_operations_of_a_blocking_client_are_counted_when_it_clo
                 await asyncio.sleep(0.1)
     finally:
         await asyncio.to_thread(client.close)
-
-
-@pytest.mark.long
-async def test_usage_below_level_5_marks_the_uncounted_figures_as_partial(shop, monkeypatch):
-    assert (await shop.usage()).partial == []
-    monkeypatch.setattr("holdfast_router.admin.usage.FAILURE_COUNTS_LEVEL", NEWEST + 1)
-    assert (await shop.usage()).partial == ["timeouts", "failed", "wait"]

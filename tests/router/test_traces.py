@@ -189,7 +189,7 @@ def test_trace_data_from_caller_is_truncated_and_rate_limited(monkeypatch):
     assert not begun([[0, SAMPLED]], tracing.Tracer(rate=0))
 
 
-def test_traced_request_stays_compatible_with_older_router():
+def test_traced_request_decodes_as_a_plain_one_and_respects_the_size_limit():
     assert bytes(decode_request(encode_traced_request(5, BATCH, [Traced(0, SAMPLED)])).batch) == BATCH
     full = encode(bytes(BATCH_BYTES_MAX - 5))
     assert encode_traced_request(5, full, [Traced(0, SAMPLED)]) == encode(Request(5, msgspec.Raw(full)))

@@ -53,7 +53,7 @@ from .traces import ClusterTraces, TraceQuery
 from .usage_csv import download_days
 
 SCAN_PAGES_MAX: Final = 10
-"""The number of lock list pages that one request scans for elections or gates."""
+"""The number of lock list pages that one request scans for elections."""
 SCAN_S: Final = 8.0
 """The time after which such a scan starts no further page. The browser waits 20 s."""
 RECIPES_PER_PAGE: Final = 200

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast import admin
-from holdfast.errors import BadMessage, Conflict, OutcomeUnknown, Unavailable
+from holdfast.errors import Conflict, OutcomeUnknown, Unavailable
 from holdfast_cli.program import run_program
 from holdfast_common.protocol.admin.cluster import (
     ClusterInfo,
@@ -289,9 +289,6 @@ def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(rou
     assert "group 1 is pinned" in err
 
 
-OLD_ROUTER = BadMessage("Object contains unknown field")
-
-
 @pytest.mark.parametrize(
     ("pinned", "message"),
     [
@@ -307,15 +304,6 @@ def test_groups_are_changed_after_a_forecast_of_the_pinned_slots(router, capfd, 
     err = capfd.readouterr().err
     assert message in err
     assert "pool" not in err
-
-
-def test_router_of_an_older_release_changes_groups_and_refuses_pools_clearly(router, capfd):
-    router.responses = [OLD_ROUTER, SETTLED]
-    assert run_program(["cluster", "set", "--groups", "4", "--yes"]) == 0
-    router.responses = [OLD_ROUTER]
-    for line in ("pool list", "pool create eu --groups 1", "tenant create shop --pool eu"):
-        assert run_program(line.split()) == 1
-        assert "this router runs an older release" in capfd.readouterr().err
 
 
 def with_second_pool(*waiting, ready=True):

@@ -1,4 +1,4 @@
-"""Tests the output of ``holdfast upgrade`` when a router of an earlier release performs the upgrade."""
+"""Tests the output of ``holdfast upgrade``."""
 
 from __future__ import annotations
 

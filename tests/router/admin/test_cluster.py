@@ -11,13 +11,11 @@ from holdfast_common.protocol.admin.cluster import CreateJoinToken, JoinTokenInf
 from holdfast_common.protocol.admin.requests import Done, ListAudit
 from holdfast_common.protocol.changes import RemoveNode, RevokeJoinToken
 from holdfast_common.protocol.layout import ControllerView, GroupLayout, Layout, NodeLayout
+from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
-from holdfast_common.protocol.messages import GroupRole
 from holdfast_common.protocol.redact import without_secrets
 from holdfast_common.protocol.security.join_tokens import parse_join_token
 from holdfast_common.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
-from holdfast_common.protocol.tenants import OPERATOR, KeyRole, Principal
-from holdfast_router.admin.cluster import ClusterAdmin
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.meta import shape
 from holdfast_router.meta.directory import Directory
@@ -75,12 +73,6 @@ async def test_join_token_is_listed_until_it_is_revoked_and_its_secret_is_shown_
     assert parse_join_token(made.token).secret not in f"{made!r} {records} {without_secrets(made.token)}"
 
 
-async def test_no_change_is_sent_to_the_meta_group_before_the_upgrade():
-    cluster_admin = ClusterAdmin(None, None, lambda: [GroupRole(0, 1, 1, True, 4)])
-    with pytest.raises(Conflict, match="holdfast upgrade"):
-        await cluster_admin.execute(Principal(OPERATOR, "key", KeyRole.ADMIN), SetCluster(1), "here", b"")
-
-
 class Nodes:
     """One node, as the router's connections and its status collector show it."""
 
@@ -115,12 +107,12 @@ async def test_view_from_before_a_change_does_not_count_as_settled(monkeypatch):
     assert (await source.show()).settled
 
 
-@pytest.mark.parametrize(("level", "leads", "settled"), [(4, True, True), (4, False, False), (5, False, False)])
-async def test_shape_is_shown_without_a_controller(level, leads, settled):
-    nodes = Nodes(level, leads=leads)
+@pytest.mark.parametrize("leads", [True, False])
+async def test_shape_is_shown_without_a_controller(leads):
+    nodes = Nodes(NEWEST, leads=leads)
     nodes.layout = LAYOUT
     shown = await nodes.shape().show()
-    assert (shown.level, shown.settled, shown.nodes[0].address) == (level, settled, "a:1")
+    assert (shown.level, shown.settled, shown.nodes[0].address) == (NEWEST, False, "a:1")
     assert [each.reason for each in shown.waiting] == ([] if leads else ["no_leader"] * 2)
 
 

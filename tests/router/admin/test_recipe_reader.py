@@ -14,14 +14,12 @@ from holdfast_router.recipe_metrics import read_recipe_gauges
 from holdfast_shard.machine.handlers import recipe_reads
 from tests.shard.machine.driver import Cluster
 
-UNKNOWN_READ = 99
-
 
 class Groups:
-    """Stands in for the router's internal client. Group 3 is down, and group 4 runs an earlier release."""
+    """Stands in for the router's internal client. Group 3 is down."""
 
     def __init__(self, *names: str) -> None:
-        self._clients = {group: Cluster().client() for group in (1, 2, 4)}
+        self._clients = {group: Cluster().client() for group in (1, 2)}
         for group, letters in enumerate(names, start=1):
             for name in letters:
                 self._clients[group].mark(name, MarkKind.WINDOW, 1)
@@ -29,7 +27,7 @@ class Groups:
     async def ask(self, group: int, tenant: int, kind: Kind, *, name: str, options: Any, **_: Any) -> Answers:
         if group == 3:
             raise Unavailable("no leader")
-        answer = self._clients[group].look(UNKNOWN_READ if group == 4 else kind, name, options=options)
+        answer = self._clients[group].look(kind, name, options=options)
         return Answers(bytes([answer.status]), [0], [0], {0: answer.detail})
 
 
@@ -37,7 +35,7 @@ class Groups:
 async def test_pages_list_every_job_once_even_if_scans_are_cut_short(limit: int, monkeypatch) -> None:
     monkeypatch.setattr(recipe_reads, "SCANNED_MAX", 2)
     monkeypatch.setattr(recipes, "READS_PER_GROUP_MAX", 2)
-    reader = RecipeReader(Groups("abcdefgxz", "hy"), lambda _: [1, 2], list)
+    reader = RecipeReader(Groups("abcdefgxz", "hy"), lambda _: [1, 2])
     pages = [await reader.jobs(1, limit, charged=False)]
     while pages[-1].cursor:
         pages.append(await reader.jobs(1, limit, after=pages[-1].cursor, charged=False))
@@ -45,10 +43,9 @@ async def test_pages_list_every_job_once_even_if_scans_are_cut_short(limit: int,
     assert (pages[0].gaps.is_cut_short, pages[-1].gaps.is_cut_short) == (True, False)
 
 
-async def test_failed_and_older_groups_are_named_and_suppress_the_metrics() -> None:
-    reader = RecipeReader(Groups("a"), lambda _: [1, 3, 4], list)
+async def test_failed_group_is_named_and_suppresses_the_metrics() -> None:
+    reader = RecipeReader(Groups("a"), lambda _: [1, 3])
     jobs, queues = await reader.jobs(1, 10, charged=False), await reader.queues(1, 10, charged=False)
     assert [job.lock.name for job in jobs.jobs] == ["a"]
-    assert jobs.gaps == queues.gaps == Gaps(missing_groups=[3], older_groups=[4])
-    assert await read_recipe_gauges(reader, 1) == []
-    assert await read_recipe_gauges(RecipeReader(Groups("a"), lambda _: [1, 3], list), 1) is None
+    assert jobs.gaps == queues.gaps == Gaps(missing_groups=[3])
+    assert await read_recipe_gauges(reader, 1) is None

@@ -12,9 +12,8 @@ from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.relay import RouterRecord
 from holdfast_router.admission.audience import ANNOUNCE_S, REMEMBERED_S
 from holdfast_router.admission.decision import IN_FLIGHT
-from holdfast_router.admission.in_flight import CLAIM
 from holdfast_router.admission.limiter import LocalLimiter, RateLimiter
-from holdfast_router.admission.sharing import ENTRIES_PER_S, REPORT, REQUEST, RESPONSE, SILENCE_S, Request, Sharing
+from holdfast_router.admission.sharing import ENTRIES_PER_S, REPORT, SILENCE_S, Sharing
 from tests.router.admission.quotas import quotas
 
 
@@ -29,14 +28,12 @@ class Timer:
 class Router:
     """A router's limiter, together with the stand-in for its ``Peers``."""
 
-    def __init__(self, world, is_peer):
+    def __init__(self, world):
         self.world, self.listeners, self.side = world, {}, 0
-        self.own_record = RouterRecord(str(next(world.numbers)), "host", is_peer=is_peer)
+        self.own_record = RouterRecord(str(next(world.numbers)), "host")
         self.local = LocalLimiter(world.clock)
         self.limiter = RateLimiter(world.quotas, self.local)
-        self.changed = lambda: self.local.set_routers(len(world.routers))
-        if is_peer:
-            self.sharing = Sharing(world.quotas, self.local, self, world.clock, world.later)
+        self.sharing = Sharing(world.quotas, self.local, self, world.clock, world.later)
 
     def others(self):
         return [each.own_record for each in self.world.routers if each is not self]
@@ -66,15 +63,15 @@ class Router:
 
 
 class World:
-    def __init__(self, routers, rate, burst, *, old=0, seed=0, delay_s=0.001, in_flight=1_000_000):
+    def __init__(self, routers, rate, burst, *, seed=0, delay_s=0.001, in_flight=1_000_000):
         given = msgspec.structs.replace(quotas(rate, burst), in_flight=in_flight)
         self.quotas = dict.fromkeys(range(1, 10_001), given)
         self.now, self.loss, self.messages, self.entries = 0.0, 0.0, 0, 0
         self.random, self.numbers, self.timers = Random(seed), itertools.count(), []
         self.delay = lambda: delay_s
         self.routers, self.admitted = [], []
-        for index in range(routers):
-            self.start(is_peer=index < routers - old)
+        for _ in range(routers):
+            self.start()
         self.run(1.5)
 
     def clock(self):
@@ -92,8 +89,8 @@ class World:
             timer.callback()
         self.now = end
 
-    def start(self, *, is_peer=True):
-        self.routers.append(Router(self, is_peer))
+    def start(self):
+        self.routers.append(Router(self))
         for each in self.routers:
             each.changed()
 
@@ -237,14 +234,14 @@ def test_light_client_is_not_throttled_by_a_heavy_client_at_another_router():
 
 
 def test_rate_follows_routers_that_die_start_or_cannot_report():
-    world = World(4, 120, 12, old=1)
+    world = World(4, 120, 12)
     world.client(lambda: world.routers[0])
 
     def settled():
         world.run(SILENCE_S + 2)
         return pytest.approx(world.rate(3), rel=0.07)
 
-    assert settled() == 90, "a router of 0.4.0 keeps its share"
+    assert settled() == 120
     world.kill(3)
     assert settled() == 120
     world.routers[2].side = 1
@@ -332,26 +329,14 @@ def test_routers_that_each_stay_below_the_rate_find_each_other_after_any_pause()
         assert len(world.admitted) <= 20 + 20 * 11
 
 
-def test_claims_of_many_tenants_share_a_message_except_for_a_router_of_0_5_0():
-    world, claimed = World(3, 100, 100, old=1, in_flight=3), []
-    world.routers[2].own_record = msgspec.structs.replace(world.routers[2].own_record, is_peer=True)
-    world.routers[2].listen(CLAIM, lambda _, tenant: claimed.append(tenant))
+def test_claims_of_many_tenants_share_a_message():
+    world = World(2, 100, 100, in_flight=3)
     world.run(1)
     world.messages = 0
     for tenant in range(1, 101):
         assert [world.routers[0].limiter.ask(tenant, 1) for _ in range(2)] == [None] * 2
     world.run(0.1)
-    assert (world.messages - len(claimed), sorted(claimed)) == (1, list(range(1, 101)))
-
-
-def test_router_of_0_5_0_keeps_its_share_and_gets_spare_tokens():
-    world, loans = World(2, 2, 200, old=1), []
-    new, old = world.routers
-    old.listen(RESPONSE, lambda _, response: loans.append(response.loans[1].tokens))
-    old.publish(REQUEST, Request(world.now, {1: 60.0}))
-    world.run(0.1)
-    assert loans == [60]
-    assert [new.send() for _ in range(100)].count(None) == 40
+    assert world.messages == 1
 
 
 def test_redis_is_bypassed_only_while_a_partner_lacks_it():

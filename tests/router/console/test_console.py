@@ -16,10 +16,10 @@ from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_router.console.routers import QUERIES_BURST, Routers
 from holdfast_router.operations import Caller
 from holdfast_router.operations.recent_callers import PER_TENANT_MAX, RETENTION_MS, RecentCaller, RecentCallers
-from holdfast_router.peers import Gathered, Peers
+from holdfast_router.peers import Peers
 from tests.support.polling import wait_until
 
-from .conftest import ODD_NAMES, Served, Visitor
+from .conftest import Served, Visitor
 
 
 def test_root_redirects_browsers_to_console(served: Served) -> None:
@@ -159,22 +159,7 @@ def test_throttled_tenant_can_still_use_console(served: Served, visitor: Visitor
     visitor.sign_in(key)
     throttle(served, key)
     assert visitor.admin("lock.list").status_code == 200
-    assert visitor.get("/console/awaited").status_code == 200
-
-
-def test_contended_locks_are_sorted_by_their_number_of_waiters(served: Served, visitor: Visitor) -> None:
-    for name in ODD_NAMES:
-        served.acquire(f"awaited/{name}", mode="permits", capacity=5, permits=5)
-    visitor.sign_in(served.shop)
-    with served.waiting("awaited/" + ODD_NAMES[0], 1), served.waiting("awaited/" + ODD_NAMES[1], 3):
-
-        def shown() -> Any:
-            told = visitor.get("/console/awaited", params={"prefix": "awaited/"}).json()
-            return told if [lock["waiters"] for lock in told["locks"]] == [3, 1] else None
-
-        told = wait_until(shown, "the console to update", interval_s=0.1)
-    assert [lock["name"] for lock in told["locks"]] == ["awaited/" + ODD_NAMES[1], "awaited/" + ODD_NAMES[0]]
-    assert (told["looked_at"], told["whole"]) == (len(ODD_NAMES), True)
+    assert visitor.get("/console/recipes", params={"kind": "elections"}).status_code == 200
 
 
 def test_operator_sees_all_nodes_and_tenants(served: Served, visitor: Visitor) -> None:
@@ -238,7 +223,7 @@ def test_recent_callers_expire_and_are_limited_per_tenant() -> None:
 
 
 def test_queries_to_all_routers_are_limited_per_tenant() -> None:
-    routers = Routers(Peers("a"), lambda: 1, lambda: 0.0)
+    routers = Routers(Peers("a"), lambda: 0.0)
     for _ in range(QUERIES_BURST):
         routers.charge(1)
     with pytest.raises(Throttled):
@@ -248,12 +233,6 @@ def test_queries_to_all_routers_are_limited_per_tenant() -> None:
         routers.charge_rows(2, 10_000)
     with pytest.raises(Throttled):
         routers.charge(2)
-
-
-def test_routers_count_as_missing_if_no_node_relays_messages() -> None:
-    peers = Peers("a")
-    coverage = Routers(peers, lambda: 3, lambda: 0.0).coverage(Gathered({peers.own_record: None}), True)
-    assert (coverage.responded, coverage.missing) == (1, 2)
 
 
 def test_refusals_by_a_group_count_as_current_refusals(served: Served, visitor: Visitor) -> None:

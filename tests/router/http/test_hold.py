@@ -11,7 +11,6 @@ import pytest
 from holdfast.errors import InvalidArgument, LockTimeout, Unauthenticated
 from holdfast_router.http import event_stream
 from holdfast_router.http.connection import Exchange
-from holdfast_router.operations import locks
 from holdfast_router.operations.requests import Acquire, Break, Check, Release, Renew
 from holdfast_router.process import Router
 from tests.router.http.raw_client import Caller, Dial, listening, waiters
@@ -264,16 +263,6 @@ async def test_retried_resumable_hold_gets_same_grant_on_another_router(router: 
     callers[0].writer.close()
     await other.close()
     await assert_taken(router, node, "copied")
-
-
-async def test_below_level_5_a_grant_has_no_secret_and_hanging_up_releases_the_lock(
-    router: Router, dial: Dial, node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(locks, "_level_of", lambda core, name: 4)
-    caller = await dial()
-    assert "secret" not in await hold(caller, name="level 4", ttl_ms=60_000, resumable=True)
-    caller.writer.close()
-    await router.operations.acquire(node.caller(router), Acquire(name="level 4", wait_ms=5000))
 
 
 GRANT_ONLY = "application/vnd.holdfast.grant+json"

@@ -101,10 +101,10 @@ async def test_abandoning_a_request_keeps_the_grant_that_its_retry_received(
     await one.operations.acquire(node.caller(one), Acquire(name=name))
 
 
-async def test_undelivered_grant_with_request_id_is_not_released_at_level_1(
+async def test_undelivered_grant_from_level_1_with_request_id_is_not_released(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A level 1 group does not track which copies of a request received a grant."""
+    """A hold from level 1 does not record which copies of a request received it."""
     monkeypatch.setattr(locks, "is_lifted", lambda token: False)
     gone = node.caller(one, request=REQUEST)
     grant = await one.operations.acquire(gone, Acquire(name="level 1"))

@@ -32,9 +32,7 @@ class Router:
     def __init__(self) -> None:
         self.submitted: list[PendingBatch] = []
         self.queue = MagicMock(**{"refusal.return_value": None})
-        self.group = MagicMock(
-            group=GROUP, is_stalled=False, level=1, send_queues={Msg.OPS: self.queue}, refusals=Counter()
-        )
+        self.group = MagicMock(group=GROUP, is_stalled=False, send_queues={Msg.OPS: self.queue}, refusals=Counter())
         self.group.refuse_stalled.return_value = BUSY
         self.limiter = MagicMock(**{"ask.return_value": None})
         tenants = {TENANT: SimpleNamespace(number=TENANT, weight=1)}

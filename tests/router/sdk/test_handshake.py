@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from holdfast_common.protocol.errors import Code
-from holdfast_common.protocol.frames import Kind, MarkKind, OperationBatch, encode
+from holdfast_common.protocol.frames import Kind, OperationBatch, encode
 from holdfast_common.protocol.limits import (
     HELLO_BYTES_MAX,
     KEEPALIVE_IDLE_S,
@@ -19,7 +19,7 @@ from holdfast_common.protocol.limits import (
     PROTOCOL_VERSION,
     UNACKNOWLEDGED_MS_MAX,
 )
-from holdfast_common.protocol.messages import NO_NEW_WORK, Hello, Msg, Request, Role, decode_refusal
+from holdfast_common.protocol.messages import Hello, Msg, Request, Role, decode_refusal
 from holdfast_common.protocol.stream import pack
 from holdfast_common.servers import connections
 from holdfast_router.sdk import listener
@@ -188,22 +188,7 @@ async def test_router_without_meta_group_accepts_known_keys_but_no_administratio
     assert await turned_away(await stale.caller((Msg.HELLO, admin))) == Code.UNAVAILABLE
 
 
-async def test_router_without_meta_group_disconnects_newcomer_that_has_only_new_work(
-    stale: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listener, "NEWCOMER_STAY_S", 0.0)
-    allowed = [batch(Kind.REGISTER), batch(Kind.MARK, MarkKind.WINDOW)]
-    caller = await stale.caller((Msg.HELLO, hello()), *allowed, batch(Kind.ACQUIRE))
-    assert [(await caller.next())[0] for _ in range(3)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES]
-    assert decode_refusal((await caller.next())[3]) == NO_NEW_WORK
-    assert await turned_away(caller) == Code.UNAVAILABLE
-    assert stale.waiting == [body for _, body in allowed]
-
-
-async def test_router_without_meta_group_keeps_holder_that_also_has_new_work(
-    stale: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listener, "NEWCOMER_STAY_S", 0.0)
+async def test_router_without_meta_group_keeps_holder_that_also_has_new_work(stale: Router) -> None:
     caller = await stale.caller((Msg.HELLO, hello()), batch(Kind.KEEPALIVE), batch(Kind.ACQUIRE), (Msg.PING, b""))
     assert [(await caller.next())[0] for _ in range(4)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES, Msg.PONG]
     assert len(stale.waiting) == 2

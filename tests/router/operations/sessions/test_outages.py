@@ -219,22 +219,6 @@ async def test_keepalive_fails_if_the_session_has_a_lock_in_the_group_that_is_do
     assert (kept.partial, names(kept.locks)) == (False, names(grants))
 
 
-async def test_group_that_missed_the_upgrade_counts_as_down(cluster, monkeypatch):
-    async def ask_with_group_2_at_level_4(core, kind, *given, group, **named):
-        if kind == Kind.HOLDS and group.number == 2:
-            given = ("", 0, *given[2:])  # Below level 5, a group ignores the request for a part's notes.
-        return await cluster.ask(core, kind, *given, group=group, **named)
-
-    cluster.down = {2}
-    session = await cluster.session()
-    cluster.down = set()
-    monkeypatch.setattr(session_parts, "ask", ask_with_group_2_at_level_4)
-    with pytest.raises(Unavailable, match="holdfast upgrade"):
-        await session.acquire(2)
-    grant = await session.acquire(1)
-    assert names((await session.keep()).locks) == {grant.name}
-
-
 async def test_group_is_needed_only_while_the_session_holds_a_lock_there(cluster):
     session = await cluster.session()
     for _ in range(2):
