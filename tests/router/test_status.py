@@ -43,7 +43,8 @@ class FourNodes:
 
     async def status(self, node, timeout_s, tenants):
         self.asked.append(node)
-        return None if node in self.silent else {"groups": [{"group": 1, "applied": node, "usage": {7: (node, 0, 0)}}]}
+        replica = {"group": 1, "applied": node, "usage": {7: (node, 0, 0)}, "holds": {7: node}}
+        return None if node in self.silent else {"groups": [replica]}
 
 
 @pytest.fixture
@@ -53,7 +54,7 @@ def node():
 
 @pytest.fixture
 async def status(node):
-    status = ClusterStatus(node, Peers("router"), lambda: {"address": "router:1"}, lambda: 1)
+    status = ClusterStatus(node, Peers("router"), lambda: {"address": "router:1"})
     yield status
     status.close()
 
@@ -75,7 +76,7 @@ async def query_seen_by(status):
 )
 async def test_usage_is_read_from_the_leader_or_else_from_the_other_replicas(leader, responsive, silent, asked, held):
     nodes = FourNodes(leader, responsive, silent)
-    usage = await ClusterStatus(nodes, Peers("router"), dict, lambda: 1).usage([7], [1])
+    usage = await ClusterStatus(nodes, Peers("router"), dict).usage([7], [1])
     assert (sorted(nodes.asked), [each.used[0] for each in usage.values()]) == (asked, held)
 
 

@@ -297,8 +297,8 @@ class Series(Struct, array_like=True, frozen=True):
     gaps: list[Gap]
     through_ms: int
     """The end of the latest round, or 0 if the sources have stopped reporting."""
-    peak_rate: float = 0
-    """The highest charge per second in the steps."""
+    peak_rate: float | None = None
+    """The highest charge per second in the steps, or None in a page of all tenants' counts."""
     tenants: list[tuple[Owner, dict[str, int]]] | None = None
     """Each active tenant's counts in the steps, or None unless the recorder has read all tenants."""
     next_ms: int = 0

@@ -159,7 +159,7 @@ def _chart(
         contended=contended_of(series),
         gaps=gaps,
         note=note,
-        peak_rate=max(series.peak_rate, highest_mean),
+        peak_rate=max(series.peak_rate or 0, highest_mean),
     )
 
 

@@ -93,7 +93,6 @@ def test_replicas_are_compared_with_or_without_a_leader(
         ("sync_ms", (1, 100), (1, 101), "slow disk"),
         ("loop_late_ms", (1, 250), (1, 251), "slow event loop"),
         ("clock_ahead_s", -1, -1.1, "wrong clock: -1.1 s"),
-        ("certificates", {"a": time.time() + 31 * 86400}, {"a": time.time() + 29 * 86400}, "certificate that expires"),
         ("certificates", {}, {"a": 0}, "certificate that expired on 1970-01-01"),
     ],
 )
@@ -112,6 +111,16 @@ def test_warnings_do_not_change_exit_code(
     code, said = told_of(given, monkeypatch, capfd)
     assert code == 0
     assert f"warning: node 2 has a {told}" in said
+
+
+def test_certificate_is_a_warning_once_its_server_reports_it_as_expiring(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.nodes[1].certificates = {"a": time.time() + 86400}
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    given.nodes[1].certificates_expiring = ["a"]
+    assert "warning: node 2 has a certificate that expires" in told_of(given, monkeypatch, capfd)[1]
 
 
 def test_leader_that_is_short_of_cpu_is_a_warning(

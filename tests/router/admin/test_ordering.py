@@ -21,7 +21,7 @@ GROUPS = [1, 2, 3]
 class Groups:
     def __init__(self, monkeypatch):
         self.clients = {group: Cluster().client() for group in GROUPS}
-        self.silent, self.old, self.prefix, self.seconds = set(), set(), "", 0.0
+        self.silent, self.prefix, self.seconds = set(), "", 0.0
         monkeypatch.setattr(ordering, "time", SimpleNamespace(monotonic=lambda: self.seconds))
         monkeypatch.setattr(ranking, "_SCANNED_MAX", 5000)
 
@@ -37,8 +37,6 @@ class Groups:
         async def read(group, options):
             if group in self.silent:
                 raise Unavailable("no leader")
-            if group in self.old:
-                options.change = b""
             return msgspec.convert(self.clients[group].look(kind, self.prefix, options=options).detail, shape)
 
         return read
@@ -63,11 +61,10 @@ def groups(monkeypatch):
     return Groups(monkeypatch)
 
 
-@pytest.mark.parametrize("old", [set(), {2}], ids=["current nodes", "a node that ignores rankings"])
-async def test_pages_list_every_lock_once_by_name_and_by_age(groups, old):
+async def test_pages_list_every_lock_once_by_name_and_by_age(groups):
     names = [f"files/{number:03}" for number in Random(1).sample(range(100), 100)]
     groups.acquire(["a", *names, "z"])
-    groups.old, groups.prefix = old, "files/"
+    groups.prefix = "files/"
     assert await groups.all_pages() == sorted(names)
     assert await groups.all_pages(by_age=True) == names
 

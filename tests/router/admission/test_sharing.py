@@ -254,7 +254,7 @@ def test_rate_follows_routers_that_die_start_or_cannot_report():
 
 
 def test_sides_of_a_partition_divide_the_rate():
-    world = World(5, 50, 10, old=1)
+    world = World(5, 50, 10)
     for index, router in enumerate(world.routers):
         router.side = index == 0
         world.client(lambda router=router: router)
@@ -266,7 +266,7 @@ def test_sides_of_a_partition_divide_the_rate():
 def test_routers_stay_within_the_documented_bound(seed):
     random = Random(seed)
     routers, rate, burst = random.choice([2, 3, 6]), random.choice([5, 30]), random.choice([1, 20, 60])
-    world, longest_s = World(routers, rate, burst, old=seed % 2, seed=seed), random.choice([0.002, 0.2, 0.8])
+    world, longest_s = World(routers, rate, burst, seed=seed), random.choice([0.002, 0.2, 0.8])
     world.delay = lambda: random.uniform(0, longest_s)
     for _ in range(60):
         for router in random.sample(world.routers, random.choice([1, 2, routers])):

@@ -15,7 +15,6 @@ from holdfast_common.protocol.messages import MetaHeartbeat, delta_between
 from holdfast_router import metrics
 from holdfast_router.admission.limiter import LocalLimiter, RateLimiter
 from holdfast_router.meta import directory, key_expiry
-from tests.router.heartbeats import heartbeat
 from tests.support.polling import until
 from tests.support.tenants import TENANT_KEY, TENANTS, key_of, key_text, meta_of, tenant_of
 
@@ -28,12 +27,16 @@ class Router:
         self.elapsed_ms = self.clock_error_ms = 0
         self.directory = directory.Directory(lambda: self.elapsed_ms / 1000)
         self.directory.apply_record(meta_of())
-        self.directory.on_beat(heartbeat())
+        self.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS, NOW_MS))
         self.gone: dict[str, Exception] = {}
         self.directory.on_keys_invalid(self.gone.update)
 
     def wall_s(self) -> float:
         return (NOW_MS + self.elapsed_ms + self.clock_error_ms) / 1000
+
+    def set_all_clocks(self, error_ms: int) -> None:
+        self.clock_error_ms = error_ms
+        self.directory.on_beat(MetaHeartbeat(1, 1, NOW_MS + error_ms, NOW_MS + error_ms))
 
     def expire_at(self, end_ms: int) -> None:
         version = self.directory.record.version + 1
@@ -115,9 +118,9 @@ async def test_overlap_that_arrives_after_its_end_closes_connections(router: Rou
 async def test_key_expires_again_after_the_clock_was_set_back(router: Router) -> None:
     router.expire_at(NOW_MS + HOUR_MS)
     for _ in range(2):
-        router.clock_error_ms = 0
+        router.set_all_clocks(0)
         router.assert_valid()
-        router.clock_error_ms = HOUR_MS
+        router.set_all_clocks(HOUR_MS)
         await router.assert_expired()
 
 
