@@ -17,13 +17,20 @@ import msgspec
 
 import holdfast
 import holdfast.admin
+from holdfast.cluster.status import fetch_status
 from holdfast_common.protocol.batches import pause_request
+from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_shard.siblings import port_offset
 from tests.support.polling import wait_until
 
 from ..integration.running import HOLDFAST
 
 SAMPLES = Path(__file__).with_name("samples")
+RELEASES = ("0.1.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
+WITH_SLOT_MOVES = RELEASES[RELEASES.index("0.5.0") :]
+"""The releases that move slots and take backups. Only they have files in ``SAMPLES``."""
+BELOW_SERVING_LEVEL = RELEASES[: RELEASES.index("0.9.0")]
+"""The releases whose data a node opens only with the operator's consent."""
 PORTS = range(19_401, 19_406)
 """The ports of the samples' nodes, which their files contain. No test and no local cluster picks one of them."""
 PREFIXES = ("early", "late")
@@ -48,6 +55,19 @@ def unpack(archive: Path, directory: Path) -> None:
     with tarfile.open(archive) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has no filters.
         files.extractall(directory)
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()}
+
+
+def wait_until_raised(url: str, operator_key: str) -> None:
+    """Wait until every replica has applied the entry that raises its group to the serving level."""
+
+    def lowest_level() -> int:
+        return min((group.level for node in fetch_status(url, operator_key).nodes for group in node.groups), default=0)
+
+    wait_until(lambda: lowest_level() >= SERVING_LEVEL, f"level {SERVING_LEVEL}", 60, interval_s=0.2)
 
 
 @contextmanager

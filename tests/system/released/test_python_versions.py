@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
-import os
-import subprocess
-import sys
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -22,13 +20,16 @@ from holdfast_common.protocol.messages import NodeRecord
 from holdfast_common.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES
 from holdfast_common.protocol.tenants import PLANS, KeyRole
 from holdfast_common.protocol.text.characters import PYTHONS
-from holdfast_shard.formation import new_formation, write_directory
+from holdfast_shard.formation import load_directory
 from holdfast_shard.machine import Control, MetaMachine, build_entry
 from holdfast_shard.machine.meta_state.text_rules import PythonUnknown, quoted
+from holdfast_shard.raft.disk import RealDisk
 from tests.shard.machine.driver import Op, frame, section
-from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
+from tests.shard.node.processes import Caller, NodeProcess, operate, run, until_leads
 from tests.support.ports import free_addresses
 from tests.support.tenants import OPERATOR_KEY, key_of, key_text, meta_of
+
+from .samples import SAMPLES, unpack
 
 OPERATOR = OPERATOR_KEY.split("_")[1]
 PINK_HEART = "\U0001fa77"
@@ -179,70 +180,29 @@ def test_state_machines_call_no_function_that_varies_between_python_versions():
     assert found <= HARMLESS
 
 
-EARLIER = """
-import sys
-from holdfast_shard.node.serving import service
-service.refusal_of_labels = lambda *_: None
-from holdfast_shard.__main__ import main
-sys.exit(main())
-"""
-
-
-def earlier_node(directory, python):
-    """Start a node that proposes every label and judges it as ``python``, as releases up to 0.4.0 did."""
-    command = [sys.executable, "-c", EARLIER, "node", "--data", str(directory)]
-    return subprocess.Popen(command, env={**os.environ, "HOLDFAST_REPLAY_AS_PYTHON": python})
-
-
-@pytest.fixture
-async def cluster(tmp_path):
-    """The data directory of a cluster at level 4, with one node."""
-    formation, _, operator_key = new_formation(free_addresses(1), 1, 1, 1)
-    formation = msgspec.structs.replace(formation, first_level=COORDINATING_LEVEL, requires=COORDINATING_LEVEL)
-    write_directory(formation, 1, tmp_path / "node")
-
-    async def create(name, display):
-        caller = await until_leads(json.loads(msgspec.json.encode(formation)), [formation.nodes[0].address], 0)
-        number = int.from_bytes(name.encode(), "big")
-        answers = await operate(caller, request(tenant(name, display), number, operator_key.split("_")[1]), 0)
-        return msgspec.convert(answers.details[0], Changed)
-
-    yield tmp_path / "node", create
-    await Caller.close_all()
-
-
-async def test_leader_below_level_5_does_not_propose_an_ambiguous_label(cluster):
-    directory, create = cluster
-    node = NodeProcess(directory)
-    try:
-        with pytest.raises(Refused, match=r"U\+1FA77.*holdfast upgrade"):
-            await create("shop", PINK_HEART)
-        assert (await create("bank", "Bank")).tenant == 2
-    finally:
-        assert node.stop() == 0
-
-
-@pytest.mark.parametrize(("python", "number"), [("3.11", 2), ("3.12", 3)])
+@pytest.mark.parametrize(("python", "number"), [("3.11", 3), ("3.12", 4)])
 async def test_node_stops_at_an_ambiguous_log_entry_and_restarts_once_a_python_version_is_configured(
-    cluster, python, number
+    tmp_path, python, number
 ):
-    directory, create = cluster
-    with earlier_node(directory, python) as earlier:
-        try:
-            await create("shop", PINK_HEART)
-            assert (await create("bank", "Bank")).tenant == number
-        finally:
-            earlier.terminate()
+    """A node of 0.4.0 has logged the creation of two tenants. The display name of the first is ``PINK_HEART``."""
+    unpack(SAMPLES / "0.4.0-ambiguous-label.tar.xz", tmp_path)
+    directory = tmp_path / "node-1"
+    with closing(RealDisk(directory)) as disk:
+        formation, _ = load_directory(disk)
+    options = ("--listen", *free_addresses(1), "--raise-level")
 
-    stopped = run("node", "--data", str(directory))
+    stopped = run("node", "--data", str(directory), *options)
     assert stopped.returncode == 3
     assert "--replay-as-python" in stopped.stderr
     assert "HOLDFAST_REPLAY_AS_PYTHON" in stopped.stderr
 
-    node = NodeProcess(directory, "--replay-as-python", python)
+    node = NodeProcess(directory, *options, "--replay-as-python", python)
     try:
-        assert (await create("mill", "Mill")).tenant == number + 1
+        caller = await until_leads(json.loads(msgspec.json.encode(formation)), [node.address], 0)
+        answers = await operate(caller, request(tenant("mill", TIRED_FACE), 1, formation.tenants[0].keys[0].id), 0)
+        assert msgspec.convert(answers.details[0], Changed).tenant == number
     finally:
+        await Caller.close_all()
         assert node.stop() == 0
 
 

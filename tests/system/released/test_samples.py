@@ -37,10 +37,12 @@ from ..integration import running
 from .checkout import ROOT
 from .history import served_by
 from .samples import (
+    BELOW_SERVING_LEVEL,
     NAMES,
     PAUSED_NAMES,
     RESTORE_OPTIONS,
     SAMPLES,
+    WITH_SLOT_MOVES,
     audit_numbers,
     contents,
     has_restriction,
@@ -50,10 +52,10 @@ from .samples import (
     rows,
     serving,
     unpack,
+    wait_until_raised,
 )
 
-VERSIONS = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
-PARAMETERS = (*VERSIONS[:-1], pytest.param(VERSIONS[-1], marks=pytest.mark.suite("test-long")))
+PARAMETERS = (*WITH_SLOT_MOVES[:-1], pytest.param(WITH_SLOT_MOVES[-1], marks=pytest.mark.suite("test-long")))
 """The versions as parameters. CI starts the clusters of the newest on each change."""
 since_0_6 = pytest.mark.parametrize("expected", PARAMETERS[1:], indirect=True)
 since_0_7 = pytest.mark.parametrize("expected", PARAMETERS[2:], indirect=True)
@@ -66,10 +68,17 @@ since_0_10 = pytest.mark.parametrize("expected", PARAMETERS[5:], indirect=True)
 def expected(request, tmp_path):
     """Unpack the samples of a release into ``tmp_path``, and return what that release has read from them."""
     unpack(SAMPLES / f"{request.param}.tar.xz", tmp_path)
-    return json.loads((tmp_path / "expected.json").read_text())
+    return json.loads((tmp_path / "expected.json").read_text()) | {"version": request.param}
 
 
-@pytest.mark.parametrize("expected", VERSIONS[-1:], indirect=True)
+@pytest.fixture
+def consent(expected, monkeypatch):
+    """Let nodes raise the level of the samples, if these need it."""
+    if expected["version"] in BELOW_SERVING_LEVEL:
+        monkeypatch.setenv("HOLDFAST_NODE_RAISE_LEVEL", "true")
+
+
+@pytest.mark.parametrize("expected", WITH_SLOT_MOVES[-1:], indirect=True)
 def test_newest_sample_cluster_has_every_file_that_the_manual_lists(expected, tmp_path):
     page = (ROOT / "docs/internals/journal-format.md").read_text()
     table = page.partition("## The data directory")[2].partition("\n## ")[0]
@@ -121,7 +130,7 @@ async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expe
             state = await admin.wait_until_settled(timeout=60)
         assert [list(group.voters) for group in state.groups] == expected["voters"]
         assert not cluster.status().diverged()
-        await assert_tokens_rise(cluster.url, expected)
+        await assert_level_and_tokens_rise(cluster.url, expected)
         if "pooled" in expected["keys"]:
             with redis.Redis.from_url(f"redis://:{expected['keys']['pooled']}@{cluster.resp_address}") as keys:
                 assert (keys.hget("late/hash", "owner"), keys.zcard("late/zset")) == (b"2", 20)
@@ -139,10 +148,10 @@ async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expe
 
 @pytest.mark.long
 @pytest.mark.timeout(480)
-async def test_restored_directory_starts_with_all_that_the_restore_kept(expected, tmp_path):
+async def test_restored_directory_starts_with_all_that_the_restore_kept(expected, consent, tmp_path):
     with reserved_ports(), serving(tmp_path / "restored") as url:
         assert await contents(url, expected["keys"]) == expected["restored"]
-        await assert_tokens_rise(url, expected)
+        await assert_level_and_tokens_rise(url, expected)
 
 
 @pytest.mark.long
@@ -152,26 +161,27 @@ async def test_backup_is_restored_as_its_own_release_restored_it(expected, tmp_p
     assert done.returncode == 0, done.stderr
     with serving(tmp_path / "new") as url:
         assert await contents(url, expected["keys"]) == expected["restored"]
-        await assert_tokens_rise(url, expected)
+        await assert_level_and_tokens_rise(url, expected)
 
 
 @since_0_6
 @pytest.mark.long
 @pytest.mark.timeout(480)
-async def test_founded_cluster_keeps_its_keys_and_locks_when_init_is_repeated(expected, tmp_path):
+async def test_founded_cluster_keeps_its_keys_and_locks_when_init_is_repeated(expected, consent, tmp_path):
     with reserved_ports(), initialized(tmp_path / "founded") as (url, result):
         assert_includes(result, expected["founded"]["result"] | {"record": str(tmp_path / "founded/record.json")})
         assert await rows(url, result["api_key"], NAMES) == expected["founded"]["rows"]
+        wait_until_raised(url, result["operator_key"])
 
 
 @since_0_6
 @pytest.mark.long
 @pytest.mark.timeout(480)
-async def test_cluster_founded_from_a_backup_keeps_its_contents_when_init_is_repeated(expected, tmp_path):
+async def test_cluster_founded_from_a_backup_keeps_its_contents_when_init_is_repeated(expected, consent, tmp_path):
     options = ["--from", tmp_path / "cluster.backup", *RESTORE_OPTIONS]
     with reserved_ports(), initialized(tmp_path / "refounded", *options) as (url, _):
         assert await contents(url, expected["keys"]) == expected["refounded"]
-        await assert_tokens_rise(url, expected)
+        await assert_level_and_tokens_rise(url, expected)
 
 
 @since_0_8
@@ -193,10 +203,11 @@ def test_sample_machine_has_a_restriction(expected, tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(480)
 @pytest.mark.skipif(sys.platform != "linux", reason="processes needs Linux")
-async def test_machine_with_several_processes_starts_with_its_locks_and_none_that_a_pause_rejected(expected, tmp_path):
+async def test_machine_with_processes_starts_with_its_locks_and_none_that_a_pause_rejected(expected, consent, tmp_path):
     known = expected["machine"]
-    with reserved_ports(), initialized(tmp_path / "machine", "--groups", "2") as (url, _):
+    with reserved_ports(), initialized(tmp_path / "machine", "--groups", "2") as (url, result):
         assert await rows(url, known["key"], NAMES + PAUSED_NAMES) == known["rows"]
+        wait_until_raised(url, result["operator_key"])
 
 
 @since_0_8
@@ -213,7 +224,8 @@ async def test_node_appends_to_its_trimmed_audit_file_without_repeating_a_record
     assert audit_numbers(file) == ([*before, before[-1] + 1], dropped)
 
 
-async def assert_tokens_rise(url, expected):
+async def assert_level_and_tokens_rise(url, expected):
+    wait_until_raised(url, expected["keys"]["operator"])
     tokens = [holder[0] for name in NAMES for holder in expected["cluster"][name]["holders"]]
     async with holdfast.connect(url, expected["keys"]["shop"], timeout=60) as client, client.lock("early/past") as lock:
         assert lock.token > max(tokens)
