@@ -1,44 +1,59 @@
-"""Backups of clusters that an earlier release has formed."""
+"""The crashed clusters of every release can be backed up and restored without being opened (``record_crashes``)."""
 
 from __future__ import annotations
 
 import json
-import os
-from pathlib import Path
 
 import pytest
 
-from tests.support.polling import wait_until
+import holdfast.admin
+from tests.support.ports import free_addresses
 
-from ..integration.running import holdfast
-from .mixed_cluster import Release, Servers, earlier, servers
+from ..integration import running
+from .crashes import GATE_TOKEN, MOVE_STEPS, NODES, gates_of, unpack_crashes
+from .samples import RELEASES, RESTORE_OPTIONS, WITH_SLOT_MOVES, files_in, serving, wait_until_raised
 
-__all__ = ["earlier", "servers"]  # fixtures
-
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
-@pytest.mark.timeout(120)
-def test_cluster_of_earlier_release_is_backed_up_without_upgrade(
-    servers: Servers, earlier: Release, tmp_path: Path
-) -> None:
-    today, nodes = dict(os.environ), ("node-1", "node-2", "node-3")
-    settings, command = {**today, **servers.environment}, ("backup", str(tmp_path / "file"), "--json")
-    for name in (*nodes, "router-2"):
-        servers.start(name, earlier.environment)
-    servers.start("router-1", today)
-    wait_until(servers.is_well, "the earlier release serves", 30)
-    assert holdfast("tenant", "create", "shop", environment=settings).returncode == 0
-    for router, why in (("router-1", "runs a release without backups"), ("router-2", "runs an older release")):
-        refused = holdfast(*command, environment={**settings, "HOLDFAST_URL": servers.url_of(router)})
-        assert (refused.returncode, why in refused.stderr) == (1, True), refused.stderr
-    for name in nodes:
-        servers.stop(name)
-    offline = holdfast(*command, *(f"--data={tmp_path / 'cluster' / name}" for name in nodes))
-    for name in nodes:
-        servers.start(name, today)
-    wait_until(servers.is_well, "this release serves", 30)
-    for done in (offline, holdfast(*command, environment={**settings, "HOLDFAST_URL": servers.url_of("router-1")})):
-        assert done.returncode == 0, done.stderr
-        found = json.loads(done.stdout)
-        assert (found["level"], found["tenants"], found["slots_missing"]) == (earlier.level, 2, 0)
+@pytest.mark.parametrize(
+    ("version", "folder"),
+    [
+        pytest.param(RELEASES[0], "tails", marks=pytest.mark.suite("test-long")),
+        *((version, "tails") for version in RELEASES[1:]),
+        *((version, step) for version in WITH_SLOT_MOVES for step in MOVE_STEPS),
+    ],
+)
+async def test_backup_of_old_directories_leaves_them_unchanged_and_is_restored(version, folder, tmp_path):
+    expected = unpack_crashes(version, tmp_path)
+    data, backup = tmp_path / folder, tmp_path / "new.backup"
+    before = files_in(data)
+    done = running.holdfast("backup", str(backup), "--json", *(f"--data={data}/node-{node}" for node in NODES))
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert (result["tenants"], result["slots_missing"]) == (2, 0)
+    assert files_in(data) == before
+    await assert_is_restored(backup, expected)
+
+
+@pytest.mark.parametrize("version", WITH_SLOT_MOVES)
+async def test_backup_that_a_release_took_during_a_slot_move_is_restored(version, tmp_path):
+    expected = unpack_crashes(version, tmp_path)
+    await assert_is_restored(tmp_path / "exported.backup", expected)
+
+
+async def assert_is_restored(backup, expected):
+    """Restore the backup and run its node, both without consent. Check the API keys, gates and tokens."""
+    out, keys = backup.with_name("restored"), expected["keys"]
+    options = ["--nodes", *free_addresses(1), "--replicas", "1", *RESTORE_OPTIONS]
+    done = running.holdfast("restore", str(backup), "--out", str(out), *options)
+    assert done.returncode == 0, done.stderr
+    with serving(out) as url:
+        async with holdfast.connect(url, keys["shop"], timeout=60) as client:
+            for grant in expected["grants"]:
+                async with client.lock(grant["name"]) as lock:
+                    assert lock.token > grant["token"]
+        assert await gates_of(url, keys["shop"], expected["gates"]) == [[GATE_TOKEN]] * len(expected["gates"])
+        async with holdfast.admin.connect(url, keys["operator"], timeout=60) as admin:
+            assert len((await admin.tenant("shop")).keys) == 11
+        wait_until_raised(url, keys["operator"])
