@@ -17,8 +17,10 @@ from holdfast.core import delegated
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.lock import Hold
 from holdfast_common.protocol.frames import RELEASED_BY_HOLDER, Reason
+from holdfast_common.protocol.levels import OLDEST
 from holdfast_common.protocol.limits import SESSION_ID_BYTES
 from holdfast_common.protocol.names import prefixes_of
+from holdfast_router.dispatch import group
 from holdfast_router.grpc import calls
 from holdfast_router.http import application
 from holdfast_router.operations import locks
@@ -31,6 +33,7 @@ from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.request_ids import RequestIds
 from holdfast_shard.machine.table.rows import Mark
 from holdfast_shard.machine.table.work import UNLIMITED, WorkBudget
+from holdfast_shard.node.serving import service
 
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
@@ -150,5 +153,10 @@ MUTANTS = (
     ),
     _mutant(
         "FINISH keeps the lock", Promise.NOTHING_LEFT, patch(Marks, "finish", _finishes_without_release), _DONE_AT_ONCE
+    ),
+    Mutant(
+        "simulated: a group serves without its raise", Promise.ONE_HOLDER,
+        patches(patch(service, "SERVING_LEVEL", OLDEST), patch(group, "SERVING_LEVEL", OLDEST)),
+        (Selection(("tests/simulation/test_upgrades.py",)),),
     ),
 )  # fmt: skip
