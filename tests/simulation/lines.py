@@ -14,7 +14,7 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast_common.servers.connections import Acceptor
 from holdfast_router.grpc.statuses import duration_of
 from holdfast_router.grpc.translation import MODES_TO_PROTO
-from holdfast_router.http.connection import Exchange
+from holdfast_router.http.exchange import Exchange
 from tests.simulation.connection import Half
 from tests.simulation.rpcs import GRPC_PORT, framed, take_frame
 

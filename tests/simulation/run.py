@@ -27,7 +27,7 @@ from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.formation import FormationFile
 from holdfast_router.dispatch.group import GroupDispatch
 from holdfast_router.dispatch.records import Outcome, PendingBatch
-from holdfast_router.http.connection import Exchange
+from holdfast_router.http.exchange import Exchange
 from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation, pack_slots
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent

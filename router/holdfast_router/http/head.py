@@ -7,7 +7,7 @@ from starlette.types import Receive, Scope
 
 from holdfast.errors import Unauthenticated
 
-from .connection import EXCHANGE, Exchange
+from .exchange import EXCHANGE, Exchange
 
 
 class Request:

@@ -10,7 +10,8 @@ import pytest
 
 from holdfast_common.servers.connections import ConnectionLimit
 from holdfast_router.http import heartbeat
-from holdfast_router.http.connection import EXCHANGE, HEADER_BYTES_MAX, HttpConnection
+from holdfast_router.http.connection import HEADER_BYTES_MAX, HttpConnection
+from holdfast_router.http.exchange import EXCHANGE
 from holdfast_router.http.responses import json_of
 from tests.support.polling import until
 

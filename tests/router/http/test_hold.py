@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.errors import InvalidArgument, LockTimeout, Unauthenticated
 from holdfast_router.http import event_stream
-from holdfast_router.http.connection import Exchange
+from holdfast_router.http.exchange import Exchange
 from holdfast_router.operations.requests import Acquire, Break, Check, Release, Renew
 from holdfast_router.process import Router
 from tests.router.http.raw_client import Caller, Dial, listening, waiters

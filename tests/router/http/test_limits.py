@@ -12,7 +12,8 @@ import uvloop
 
 from holdfast_common.servers.connections import ConnectionLimit
 from holdfast_router.http import application, connection, request, server
-from holdfast_router.http.connection import EXCHANGE, HttpConnection
+from holdfast_router.http.connection import HttpConnection
+from holdfast_router.http.exchange import EXCHANGE
 from holdfast_router.http.responses import json_of
 from holdfast_router.operations.request_limits import RESERVE_DIVISOR
 from holdfast_router.process import Router
