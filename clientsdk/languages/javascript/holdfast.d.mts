@@ -22,7 +22,7 @@ export class HoldfastError extends Error {
 export class LockLost extends HoldfastError {
   constructor(name: string, reason: string, text?: string)
   readonly code: 'lock-lost'
-  /** The cause: `stolen`, `forced`, `released`, `expired`, `silent`, `left`, `disconnected`, or an error code. */
+  /** The cause: `stolen`, `forced`, `released`, `expired`, `silent`, or an error code. */
   readonly reason: string
 }
 

@@ -23,6 +23,7 @@ import pytest
 from tests.support.company import CompanyCluster
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.system.released.checkout import RELEASE_0_11, check_out
 
 from .proxy import HoldProxy
 from .scenario import (
@@ -37,38 +38,41 @@ from .scenario import (
     state,
 )
 
-HERE = Path(__file__).parent
-RELEASE_0_4 = "b232105"
+ROOT = Path(__file__).parents[3]
+LANGUAGES = [
+    pytest.param("go", marks=[needs("go"), pytest.mark.long]),
+    pytest.param("java", marks=[needs("javac"), pytest.mark.long]),
+    pytest.param("javascript", marks=[needs("node"), pytest.mark.long]),
+    pytest.param("php", marks=[needs("php", php_curl), pytest.mark.long]),
+    pytest.param("php without a helper", marks=[needs("php", php_curl), pytest.mark.long]),
+    pytest.param("ruby", marks=[needs("ruby"), pytest.mark.long]),
+    pytest.param("shell", marks=needs("curl")),
+]
 
 
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param("go", marks=[needs("go"), pytest.mark.long]),
-        pytest.param("java", marks=[needs("javac"), pytest.mark.long]),
-        pytest.param("javascript", marks=[needs("node"), pytest.mark.long]),
-        pytest.param("php", marks=[needs("php", php_curl), pytest.mark.long]),
-        pytest.param("php without a helper", marks=[needs("php", php_curl), pytest.mark.long]),
-        pytest.param("ruby", marks=[needs("ruby"), pytest.mark.long]),
-        pytest.param("shell", marks=needs("curl")),
-    ],
-)
-def command(request, tmp_path_factory):
-    """The command that runs the program of a language."""
-    folder = tmp_path_factory.mktemp("program")
-    if request.param == "go":
-        build_go((HERE / "program.go").read_text(), folder)
-    elif request.param == "java":
-        subprocess.run(["javac", "-d", folder, CLIENTS / "java" / "Holdfast.java", HERE / "Program.java"], check=True)
+def build(language, root, folder):
+    """Return the command that runs a language's program, with the client of the source tree ``root``."""
+    clients, programs = root / "clientsdk" / "languages", root / "tests" / "system" / "languages"
+    if language == "go":
+        build_go((programs / "program.go").read_text(), folder, clients / "go" / "holdfast.go")
+    elif language == "java":
+        subprocess.run(
+            ["javac", "-d", folder, clients / "java" / "Holdfast.java", programs / "Program.java"], check=True
+        )
     return {
         "go": [folder / "program"],
         "java": ["java", "-Djava.util.concurrent.ForkJoinPool.common.parallelism=2", "-cp", folder, "Program"],
-        "javascript": ["node", HERE / "program.mjs"],
-        "php": ["php", HERE / "program.php"],
-        "php without a helper": ["php", "-d", "disable_functions=proc_open", HERE / "program.php"],
-        "ruby": ["ruby", "-w", HERE / "program.rb"],
-        "shell": ["sh", HERE / "program.sh"],
-    }[request.param]
+        "javascript": ["node", programs / "program.mjs"],
+        "php": ["php", programs / "program.php"],
+        "php without a helper": ["php", "-d", "disable_functions=proc_open", programs / "program.php"],
+        "ruby": ["ruby", "-w", programs / "program.rb"],
+        "shell": ["sh", programs / "program.sh"],
+    }[language]
+
+
+@pytest.fixture(scope="module", params=LANGUAGES)
+def command(request, tmp_path_factory):
+    return build(request.param, ROOT, tmp_path_factory.mktemp("program"))
 
 
 @pytest.fixture
@@ -156,7 +160,7 @@ def test_holder_shows_its_process_unless_the_variable_replaces_or_withholds_it(c
         assert shown["program"].lower().partition(".")[0] in ("program", "sh")
 
 
-def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_broken(command, cluster, name):
+def assert_survives_faults_until_broken(command, cluster, name):
     with (
         HoldProxy(cluster.http_url, lose_first=True) as proxy,
         Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
@@ -167,6 +171,10 @@ def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_bro
         assert state(cluster, name)["holders"][0]["token"] == token
         break_lock(cluster, name)
         assert_ends(program, cluster, name)
+
+
+def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_broken(command, cluster, name):
+    assert_survives_faults_until_broken(command, cluster, name)
 
 
 @pytest.mark.long
@@ -215,26 +223,24 @@ def test_attempts_to_resume_do_not_become_too_short_for_a_distant_router(command
 
 @pytest.fixture(scope="module")
 def released_cluster(tmp_path_factory):
-    """A cluster of release 0.4.0, whose router knows no resumable holds."""
-    with released_cluster_of(RELEASE_0_4, tmp_path_factory.mktemp("released")) as cluster:
+    with released_cluster_of(RELEASE_0_11, tmp_path_factory.mktemp("released")) as cluster:
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def released_tree(tmp_path_factory):
+    return check_out(RELEASE_0_11, tmp_path_factory.mktemp("tree"))
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("loss", ["break", "cut"])
-def test_client_releases_its_lock_by_disconnecting_if_the_router_runs_an_older_version(
-    command, released_cluster, name, loss
-):
-    with (
-        HoldProxy(released_cluster.http_url) as proxy,
-        Program([*command, "120", name, f"{name} last"], released_cluster, proxy.url) as program,
-    ):
-        program.token()
-        if loss == "break":
-            break_lock(released_cluster, name)
-        else:
-            proxy.reset()
-        assert_ends(program, released_cluster, name)
+def test_client_works_with_the_released_servers(command, released_cluster, name):
+    assert_survives_faults_until_broken(command, released_cluster, name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_released_client_works_with_the_current_servers(language, released_tree, cluster, name, tmp_path):
+    assert_survives_faults_until_broken(build(language, released_tree, tmp_path), cluster, name)
 
 
 class Scripted(BaseHTTPRequestHandler):
@@ -252,7 +258,7 @@ class Scripted(BaseHTTPRequestHandler):
         if self.server.refusals:
             self._answer(*self.server.refusals.pop(0))
             return
-        grant = {"name": "x", "token": 7, "lock_id": "hf1_x", "expires_in_ms": 100_000}
+        grant = {"name": "x", "token": 7, "lock_id": "hf1_x", "secret": "hfh1_x", "expires_in_ms": 100_000}
         self._answer(200, f"event: granted\ndata: {json.dumps(grant)}\n\n")
         self.rfile.read(1)  # until the client hangs up
 
@@ -283,6 +289,29 @@ def test_client_honors_retry_after_and_keeps_waiting_across_requests(command, cl
     assert times[1] - times[0] >= 0.39
     assert keys[0] == keys[1] == keys[2] != keys[3]
     assert {body["wait_ms"] for body in bodies} == {240_000}
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        (400, json.dumps({"code": "invalid-argument", "detail": "Object contains unknown field `resumable`"})),
+        (200, 'event: granted\ndata: {"name":"x","token":7,"lock_id":"hf1_x","expires_in_ms":100000}\n\n'),
+    ],
+    ids=["rejects resumable", "grants without a secret"],
+)
+def test_router_that_is_too_old_gives_an_error_that_names_the_upgrade(command, cluster, response):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
+        server.requests, server.refusals = [], [response]
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        variables = os.environ | cluster.environment | {"HOLDFAST_HTTP_URL": f"http://127.0.0.1:{server.server_port}"}
+        try:
+            done = subprocess.run(
+                [*command, "120", "x"], env=variables, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+            )
+        finally:
+            server.shutdown()
+    assert (done.returncode != 0, "held 7" in done.stdout, len(server.requests)) == (True, False, 1)
+    assert "too old for this client: upgrade the servers" in done.stdout + done.stderr
 
 
 class Buffered(Scripted):
