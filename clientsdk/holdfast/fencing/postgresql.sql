@@ -185,16 +185,6 @@ BEGIN
     RETURN cleaned;
 END $$;
 
--- In release 0.4.0, create() reinstalls its own functions (or fails if it lacks permission) unless it finds three
--- functions whose source appears in its script. holdfast_fence_all is one of them, and these empty functions are the
--- other two.
-IF to_regprocedure('holdfast_fence_compat_1()') IS NULL THEN
-    CREATE FUNCTION holdfast_fence_compat_1() RETURNS void LANGUAGE sql AS '';
-END IF;
-IF to_regprocedure('holdfast_fence_compat_2()') IS NULL THEN
-    CREATE FUNCTION holdfast_fence_compat_2() RETURNS void LANGUAGE sql AS '';
-END IF;
-
 PERFORM set_config('search_path', caller_path, true);
 
 END $install$;
