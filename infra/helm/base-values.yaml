@@ -1,5 +1,4 @@
-# The values from which generate.py makes infra/kubernetes/base. They keep what release 0.5.0 installed, and what its
-# overlays refer to.
+# The values from which generate.py makes infra/kubernetes/base. Users' overlays refer to the names that they give.
 tls: {layout: certify}
 monitors: {enabled: true}
 node:
@@ -8,7 +7,7 @@ node:
 router:
   envFrom:
     - configMapRef: {name: holdfast-router-settings}
-  # Only a cluster of 0.5.0 or earlier has this Secret. With it, routers need neither a token nor upgraded nodes.
+  # Only a cluster of 0.5.0 or earlier has this Secret. With it, routers need no token.
   settings: {formation: /formation/formation.json}
   volumes:
     - name: formation

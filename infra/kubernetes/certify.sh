@@ -38,16 +38,9 @@ else # An interruption must not leave half of a CA behind.
     sync "$tls.new"/*
     mv "$tls.new" "$tls"
 fi
-set --
-if [ -e "$formation" ]; then # Pods that still run the manifests of 0.4.0 use the numbered certificates.
-    for pod in 0 1 2; do
-        set -- "$@" --from-file="holdfast-node-$pod.pem=$tls/node-$((pod + 1)).pem" \
-            --from-file="holdfast-node-$pod-key.pem=$tls/node-$((pod + 1))-key.pem"
-    done
-fi
 apply configmap holdfast-authority --from-file="$tls/authority.pem"
 apply secret generic holdfast-node-tls --from-file="$tls/authority.pem" \
-    --from-file="$tls/node.pem" --from-file="$tls/node-key.pem" "$@"
+    --from-file="$tls/node.pem" --from-file="$tls/node-key.pem"
 apply secret generic holdfast-router-tls --from-file="$tls/authority.pem" \
     --from-file="$tls/router.pem" --from-file="$tls/router-key.pem"
 apply secret generic holdfast-prometheus-tls --from-file="$tls/client.pem" --from-file="$tls/client-key.pem"

@@ -13,7 +13,7 @@ import pytest
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.integration.examples import blocks, commands
-from tests.system.released.checkout import RELEASE_0_5, check_out
+from tests.system.released.checkout import RELEASE_0_11, check_out
 
 from .debian import debian_as_root
 from .machines import HOSTS, Site, remote, running_site
@@ -26,7 +26,23 @@ pytestmark = [
     needs(debian_as_root, "systemd-nspawn", "git", "pgrep"),
 ]
 
-INFRA = "infra/README.md"
+FORMED_SETTINGS = """
+tls-ca = "tls/authority.pem"
+[node]
+data = "/var/lib/holdfast/node"
+listen = "0.0.0.0:7001"
+advertise = "host-{host}.example:7001"
+tls-cert = "tls/node-{host}.pem"
+tls-key = "tls/node-{host}-key.pem"
+[router]
+formation = "formation.json"
+listen = "0.0.0.0:8420"
+tls-cert = "tls/router.pem"
+tls-key = "tls/router-key.pem"
+[agent]
+url = "holdfasts://host-1.example:8420,host-2.example:8420,host-3.example:8420"
+ca = "tls/authority.pem"
+"""
 NODE_SECRETS = ("/etc/holdfast/tls/node*-key.pem", "/var/lib/holdfast/node", "/var/lib/holdfast/node/formation.json")
 
 
@@ -103,27 +119,25 @@ def test_only_a_restore_loses_locks(site: Site, checkout: Path, wheels: Path) ->
         assert site.on(1, f"systemctl restart {unit} || systemctl show --value -p ExecMainStatus {unit}") == "2\n"
 
 
-def test_hosts_of_0_5_0_upgrade_and_change_to_the_shared_settings_without_losing_locks(
+def test_formed_hosts_of_the_release_upgrade_and_change_to_the_shared_settings_without_losing_locks(
     site: Site, checkout: Path, wheels: Path, tmp_path: Path
 ) -> None:
-    old = check_out(RELEASE_0_5, tmp_path / "old")
-    old_install, old_enable, *_ = blocks((old / INFRA).read_text(), "sh")
+    old = check_out(RELEASE_0_11, tmp_path / "old")
+    old_install, *_ = blocks((old / DEPLOY).read_text().partition("\n## Install\n")[2], "sh")
     site.boot(old, old_install, {"/checkout": checkout, "/wheels": wheels})
-    # That release's manual has these steps only in words.
     names = [f"host-{host}.example" for host in HOSTS]
     form = f"holdfast node form --nodes {','.join(f'{name}:7001' for name in names)} --out cluster"
     certify = f"holdfast certs --formation cluster/formation.json --out tls --host {' --host '.join(names)} >/dev/null"
     keys = json.loads(site.on(1, f"PATH=/opt/holdfast/bin:$PATH; cd /root; {form}; {certify}"))
     site.run("ssh root@host-1.example tar c -C /root cluster tls | tar x")
     for host in HOSTS:
-        files = f"tls/authority.pem tls/node-{host}*.pem tls/router*.pem -C cluster formation.json"
+        (site.home / "holdfast.toml").write_text(FORMED_SETTINGS.format(host=host))
+        files = f"holdfast.toml tls/authority.pem tls/node-{host}*.pem tls/router*.pem -C cluster formation.json"
         site.run(f"tar c {files} | {remote(host, 'tar x -C /etc/holdfast')}")
         data = "mkdir -p /var/lib/holdfast/node; tar x -C /var/lib/holdfast/node"
         site.run(f"tar c -C cluster/node-{host} . | {remote(host, data)}")
-        edits = f"s/node-1/node-{host}/; s/locks.example/{':8420,'.join(names)}/"
-        edits += f'; s/^.node.$/&\\nlisten = "0.0.0.0:7001"\\nadvertise = "host-{host}.example:7001"/'
-        site.on(host, f"sed -i '{edits}' /etc/holdfast/holdfast.toml")
-        site.on(host, f"chown -R holdfast: /etc/holdfast /var/lib/holdfast; chmod -R go= /etc/holdfast\n{old_enable}")
+        site.on(host, "chown -R holdfast: /var/lib/holdfast; systemd-tmpfiles --create holdfast.conf")
+        site.on(host, "systemctl enable --now --no-block holdfast-node holdfast-router holdfast-agent.socket")
     wait_until(lambda: '"listening"' in site.on(3, "journalctl -u holdfast-router"), "a router", 120, interval_s=1)
     use_cluster(site, keys)
 
@@ -132,10 +146,9 @@ def test_hosts_of_0_5_0_upgrade_and_change_to_the_shared_settings_without_losing
         (install,) = commands(DEPLOY, "Install")
         for host in HOSTS:
             site.on(host, f"systemctl stop holdfast-node holdfast-router; cd /checkout\n{install}")
-            site.on(host, *commands("docs/operations/upgrading.md", "systemd units"))
+            site.on(host, "systemctl daemon-reload; systemctl start holdfast-node holdfast-router")
             assert_still_held(site, held, tokens)
         assert_secrets_are_separate(site, 1)
-        site.run("holdfast upgrade --yes")
 
         site.run(*commands("docs/reference/node-form.md", "Change to the shared settings"))
         shutil.copy(checkout / "infra/systemd/holdfast.toml", site.home)

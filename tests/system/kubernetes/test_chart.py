@@ -17,7 +17,7 @@ from holdfast_common.servers.settings import SERVERS, configure
 from holdfast_shard.siblings import port_offset
 from tests.support.optional import needs
 from tests.system.monitoring.shipped import dashboards, output_of, rule_file
-from tests.system.released.checkout import RELEASE_0_5, check_out
+from tests.system.released.checkout import RELEASE_0_11, check_out
 
 from .manifests import CHART, KUBERNETES, SWITCHES, build, helm_template, images_of, overlay, pods_of, render
 
@@ -95,6 +95,11 @@ def test_all_switches_use_one_image_and_valid_settings(tmp_path: Path) -> None:
 def test_empty_entry_in_a_values_file_means_none() -> None:
     empty = {"router": {"settings": None}, "tls": SWITCHES["tls"] | {"hosts": None}, "imagePullSecrets": None}
     assert render(SWITCHES | empty) == render(SWITCHES)
+
+
+def test_consent_to_raise_the_level_reaches_the_nodes() -> None:
+    settings = render({}, "--set", "node.settings.raise-level=true")["ConfigMap/holdfast-node"]["data"]["holdfast.toml"]
+    assert tomllib.loads(settings)["node"]["raise-level"] is True
 
 
 def test_change_restarts_only_the_pods_that_need_it() -> None:
@@ -197,7 +202,7 @@ def test_components_combine_with_the_image_of_the_base_and_match_the_chart(tmp_p
 
 
 def test_overlays_of_the_release_build_on_the_generated_base(tmp_path: Path) -> None:
-    released = check_out(RELEASE_0_5, tmp_path) / "infra" / "kubernetes"
+    released = check_out(RELEASE_0_11, tmp_path) / "infra" / "kubernetes"
     old_settings = (released / "base" / "holdfast.toml").read_text()
     shutil.copytree(KUBERNETES / "base", released / "base", dirs_exist_ok=True)
     assert pods_of(build(released / "examples" / "zones"))["holdfast-node"]["spec"]["initContainers"]

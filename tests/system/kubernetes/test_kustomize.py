@@ -14,7 +14,7 @@ from tests.support.containers import PATIENCE_S, Container, Network
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
-from tests.system.released.checkout import RELEASE_0_5, check_out, environment_of
+from tests.system.released.checkout import RELEASE_0_5, RELEASE_0_11, check_out, environment_of
 
 from .control_plane import REQUIREMENTS, ControlPlane
 from .manifests import KUBERNETES, overlay
@@ -85,7 +85,7 @@ def test_form_founds_only_once_and_restores_a_backup(plane: ControlPlane, tmp_pa
 
 @pytest.mark.guarantee
 def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: ControlPlane, tmp_path: Path) -> None:
-    tree = check_out(RELEASE_0_5, tmp_path / "released")
+    tree = check_out(RELEASE_0_11, tmp_path / "released")
     released = {"PYTHONPATH": environment_of(tree)["PYTHONPATH"]}
     plane.add_volumes(3)
     plane.run("kubectl", "apply", "-k", tree / "infra" / "kubernetes" / "base")
@@ -96,18 +96,12 @@ def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: Contro
         return {name: each["metadata"]["uid"] for name, each in found.items()}
 
     with closing(Pods(plane, "holdfast")) as pods:
-        forming = start_script(pods, released, tree / "infra" / "kubernetes" / "form.sh", tmp_path / "kept")
-        pods.await_secret("holdfast-keys")
-        status = {
-            "initContainerStatuses": [{"name": "data", "state": {"running": {"startedAt": "2026-01-01T00:00:00Z"}}}]
-        }
+        pods.refresh()
         for pod in (*NODES, ROUTER):
             pods.start(pod, released)
-        for pod in NODES:
-            patch = json.dumps({"status": status})
-            plane.run("kubectl", "-n", "holdfast", "patch", "pod", pod, "--subresource=status", "--patch", patch)
-        forming.finish()
+        start_script(pods, released, tree / "infra" / "kubernetes" / "form.sh", tmp_path / "kept").finish()
         pods.refresh()
+        pods.await_ready(ROUTER)
         before, socket = identities(), pods.root / "holdfast-agent" / "socket"
         pods.start("holdfast-agent", released)
         wait_until((socket / "agent.sock").exists, "the agent", PATIENCE_S)
@@ -121,7 +115,6 @@ def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: Contro
         plane.run("kubectl", "apply", "-k", KUBERNETES / "base")
         assert identities().items() >= before.items()
         pods.refresh()
-        assert "initContainers" not in pods.objects["StatefulSet/holdfast-node"]["spec"]["template"]["spec"]
         for pod in (ROUTER, *reversed(NODES)):  # Kubernetes starts new routers while all nodes are still old.
             pods.start(pod)
             pods.await_ready(pod)
@@ -130,10 +123,51 @@ def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: Contro
         pods.start("holdfast-agent")
         pods.await_ready("holdfast-agent")
 
+
+def test_cluster_of_0_5_0_needs_consent_to_rise_and_keeps_its_secrets(plane: ControlPlane, tmp_path: Path) -> None:
+    tree = check_out(RELEASE_0_5, tmp_path / "released")
+    released = {"PYTHONPATH": environment_of(tree)["PYTHONPATH"]}
+
+    def apply(name: str, base: Path, **fields: object) -> None:
+        plane.run("kubectl", "apply", "-k", overlay(tmp_path / name, base, namespace="old", **fields))
+
+    plane.add_volumes(3)
+    apply("first", tree / "infra" / "kubernetes" / "base")
+    plane.await_scheduled("old", {"holdfast-node": 3, ROUTER: 1})
+    with closing(Pods(plane, "old")) as pods:
+        forming = start_script(pods, released, tree / "infra" / "kubernetes" / "form.sh", tmp_path / "kept", "old")
+        pods.await_secret("holdfast-keys")
+        status = {
+            "initContainerStatuses": [{"name": "data", "state": {"running": {"startedAt": "2026-01-01T00:00:00Z"}}}]
+        }
+        for pod in (*NODES, ROUTER):
+            pods.start(pod, released)
+        for pod in NODES:
+            patch = json.dumps({"status": status})
+            plane.run("kubectl", "-n", "old", "patch", "pod", pod, "--subresource=status", "--patch", patch)
+        forming.finish()
+        pods.refresh()
+        pods.await_ready(ROUTER)
+        pods.stop(ROUTER, *NODES)
+
+        apply("without-consent", KUBERNETES / "base")
+        pods.refresh()
+        assert "raise-level" in pods.start(NODES[0]).finish(3)
+        consent = {
+            "name": "holdfast-node-settings",
+            "behavior": "merge",
+            "literals": ["HOLDFAST_NODE_RAISE_LEVEL=true"],
+        }
+        apply("with-consent", KUBERNETES / "base", configMapGenerator=[consent])
+        pods.refresh()
+        for pod in (*NODES, ROUTER):
+            pods.start(pod)
+        pods.await_ready(*NODES, ROUTER)
+
         # Today's script renews the certificates, and adds the token that a cluster of 0.4.0 lacks.
         certificate = pods.secret("holdfast-node-tls")["node.pem"]
-        plane.run("kubectl", "-n", "holdfast", "delete", "secret", "holdfast-join")
-        start_script(pods, TODAY, KUBERNETES / "form.sh", tmp_path / "kept").finish()
+        plane.run("kubectl", "-n", "old", "delete", "secret", "holdfast-join")
+        start_script(pods, TODAY, KUBERNETES / "form.sh", tmp_path / "kept", "old").finish()
         pods.refresh()
         assert pods.secret("holdfast-node-tls")["node.pem"] != certificate
         pods.erase(NODES[0])

@@ -14,7 +14,7 @@ import pytest
 from tests.support.containers import PATIENCE_S, Network
 from tests.support.optional import needs
 from tests.support.polling import wait_until
-from tests.system.released.checkout import RELEASE_0_6, check_out
+from tests.system.released.checkout import RELEASE_0_11, check_out
 
 from .control_plane import REQUIREMENTS, ControlPlane
 from .manifests import CHART, KUBERNETES, overlay
@@ -35,7 +35,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return check_out(RELEASE_0_6, tmp_path_factory.mktemp("released")) / "infra"
+    return check_out(RELEASE_0_11, tmp_path_factory.mktemp("released")) / "infra"
 
 
 @pytest.fixture
@@ -62,6 +62,26 @@ def test_released_chart_upgrades_its_failed_node_first_and_then_the_others(rollo
     for verb, what in (("delete", "pod/other"), ("patch", "statefulset/holdfast-node"), ("get", "secrets")):
         done = rollout.plane.attempt("kubectl", "-n", rollout.namespace, "auth", "can-i", verb, what, account)
         assert done.stdout == "no\n"
+
+
+def test_nodes_that_were_stopped_to_raise_the_level_all_start_with_the_new_image(
+    rollout: Rollout, released: Path
+) -> None:
+    rollout.run("helm", "install", "holdfast", released / "helm" / "holdfast")
+    rollout.start_nodes()
+    rollout.start_updater()
+    rollout.complete()
+    rollout.run("kubectl", "scale", "statefulset", "holdfast-node", "--replicas=0")
+    wait_until(lambda: len(rollout.stopping()) == 3, "the nodes to stop", PATIENCE_S)
+    rollout.run("kubectl", "delete", "pods", "--selector=app=holdfast-node", "--force")
+
+    consent = "--set=image=next,node.settings.raise-level=true"
+    rollout.run("helm", "upgrade", "holdfast", CHART, "--reuse-values", "--force-conflicts", consent)
+    rollout.await_log("updating to revision")
+    rollout.plane.await_scheduled(rollout.namespace, {"holdfast-node": 3})
+    # Kubernetes may have created pods of the old revision before the updater acted.
+    rollout.run("kubectl", "delete", "pods", "--selector=app=holdfast-node", "--force", "--wait=false")
+    wait_until(lambda: rollout.images() == ["next"] * 3, "the new pods", PATIENCE_S)
 
 
 def test_update_pauses_for_each_failure_and_rollback_repairs_the_nodes(rollout: Rollout) -> None:

@@ -186,16 +186,7 @@ CASES = [
     ("Overloaded", 60, 120, {'holdfast_overload_rejections_total{server="router"}': counter(0, 1)}),
     ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
     ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),
-    ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),
-    (
-        "CertificateExpiring",
-        0,
-        0,
-        {
-            "holdfast_certificate_expiry_timestamp_seconds": gauge(2 * DAY_S, DAY_S),
-            "holdfast_certificate_warning_timestamp_seconds": gauge(DAY_S, 0),
-        },
-    ),
+    ("CertificateExpiring", 0, 0, {"holdfast_certificate_warning_timestamp_seconds": gauge(DAY_S, 0)}),
     (
         "KeyExpiring",
         0,
@@ -205,7 +196,7 @@ CASES = [
             'holdfast_key_expiry_timestamp_seconds{key="b",replaced="true"}': gauge(DAY_S, DAY_S),
         },
     ),
-    ("TenantThrottled", 180, 120, {'holdfast_admission_operations_total{outcome="rate"}': counter(0, 1)}),
+    ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="rate"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="forbidden"}': counter(0, 1)}),
     ("TenantTimeouts", 180, 120, {"holdfast_tenant_timeouts_total": counter(0, 1)}),
@@ -280,12 +271,11 @@ def test_processes_of_one_service_raise_the_same_alerts_as_single_processes(tmp_
 
 
 @needs("promtool")
-def test_rate_use_sums_the_charges_of_new_routers_and_the_operations_of_older_ones(tmp_path: Path) -> None:
+def test_rate_use_sums_the_charges_of_all_routers(tmp_path: Path) -> None:
     series = {
         'holdfast_tenant_quota{quota="rate"}': "100+0x5",
-        'holdfast_admission_charged_total{instance="new"}': "0+3900x5",
-        'holdfast_admission_operations_total{instance="new",outcome="admitted"}': "0+600x5",
-        'holdfast_admission_operations_total{instance="older",outcome="admitted"}': "0+600x5",
+        'holdfast_admission_charged_total{instance="a"}': "0+3900x5",
+        'holdfast_admission_charged_total{instance="b"}': "0+600x5",
     }
     check_rules(tmp_path, rule_file(), series, gives("sum(tenant_quota:holdfast_used:ratio)", 4, 0.75))
 

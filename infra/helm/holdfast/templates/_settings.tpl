@@ -18,7 +18,6 @@
   {{- /* "holdfast init" asks every address in "join", so this lists the pods, and not their Service. */ -}}
   {{- $table = merge $table (dict "data" "/data/node" "join" (include "holdfast.nodes" $)) -}}
   {{- $table = merge $table (dict "listen" "[::]:7001" "metrics" "[::]:7002" "ready" "[::]:7004") -}}
-  {{- /* Releases up to 0.7.0 reject this setting. */ -}}
   {{- if gt (int $.Values.node.processes) 1 }}{{ $_ := set $table "processes" $.Values.node.processes }}{{ end -}}
 {{- else if eq $role "router" -}}
   {{- $table = merge $table (dict "listen" "[::]:8420" "join" (print $name "-node:7001")) -}}
