@@ -1,6 +1,7 @@
-"""``python tests/system/released/record.py LEVEL [FILE]``: record random logs and the digests that they produce.
+"""``python -m tests.system.released.record [FILE]``: record random logs and the digests that they produce.
 
-Run this once for each level, before publishing the release that introduces it. Every log starts at level 1.
+Run this once for each level, before publishing the release that introduces it. Every log starts at level 1, and
+rises to the newest.
 """
 
 from __future__ import annotations
@@ -19,7 +20,13 @@ import msgspec
 
 from holdfast_common.protocol import changes, usage
 from holdfast_common.protocol.frames import ENDED_BY_OWNER, Kind, OperationBatch, Options, Reason, Stamped, encode
-from holdfast_common.protocol.levels import RESTRICTING_LEVEL
+from holdfast_common.protocol.levels import (
+    NEWEST,
+    OLDEST,
+    POOLS_AND_KEY_EXPIRY_LEVEL,
+    PORTABLE_TEXT_LEVEL,
+    RESTRICTING_LEVEL,
+)
 from holdfast_common.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast_common.protocol.redis_keys import HASH_PREFIX, KeyType
 from holdfast_common.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
@@ -46,7 +53,7 @@ RARE_STEPS = (
     trace_steps.Do(Kind.CREATE, name=1, options=Options(mode=int(KeyType.STRING), metadata=b"first")),
     trace_steps.Do(Kind.UPDATE, name=1, options=Options(mode=int(KeyType.STRING), metadata=b"second", steal=True)),
 )
-"""The start of one log from level 8 on. Random steps seldom make these operations succeed."""
+"""The start of one log. Random steps seldom make these operations succeed."""
 ANSWERS_AT, PAGES_AT = 4, 11
 """The positions of the plain and the packed responses in a client's row of a snapshot."""
 
@@ -91,31 +98,30 @@ def with_loss(rng: Random, step: Any) -> Any:
     return replace(step, wait=rng.choice(list(Reason)).value, options=options)
 
 
-def steps_of(seed: int, level: int) -> list[Any]:
+def steps_of(seed: int) -> list[Any]:
     """Return the random steps of a lock log."""
-    coordinates = level >= 4 and seed % 4 != 0
+    coordinates = seed % 4 != 0
     drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
-    if level >= 5 and seed % 2:
-        make = traces.polls_trace if level >= 7 else traces.keys_trace
-        drawn = [*make(Random(seed), 60), trace_steps.Rise()]
-    if level >= 6 and seed % 3 == 0:
+    if seed % 2:
+        drawn = [*traces.polls_trace(Random(seed), 60), trace_steps.Rise()]
+    if seed % 3 == 0:
         make = traces.jobs_trace if coordinates else traces.sessions_trace
         drawn = [*make(Random(seed), 80), trace_steps.Rise()]
-    if level >= 8 and seed % 5 == 4:
-        make = traces.restrictions_trace if level >= 9 and seed % 2 else traces.pauses_trace
+    if seed % 5 == 4:
+        make = traces.restrictions_trace if seed % 2 else traces.pauses_trace
         drawn = [*make(Random(seed), 80), trace_steps.Rise()]
     steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
-    if level >= 6 and seed % 4 == 1:
+    if seed % 4 == 1:
         steps = [with_hash(step) for step in steps]
-    if level >= 7 and seed % 5 < 3:
+    if seed % 5 < 3:
         rng = Random(seed)
         steps = [with_loss(rng, step) for step in steps]
-    if level > 1 and not coordinates:
+    if not coordinates:
         steps.insert(seed % 10, trace_steps.Rise())
-    return [*RARE_STEPS, *steps] if level >= 8 and seed == 0 else steps
+    return [*RARE_STEPS, *steps] if seed == 0 else steps
 
 
-def locks(seed: int, level: int) -> dict[str, Any]:
+def locks(seed: int) -> dict[str, Any]:
     """Record a lock log and its digests from a live replica. No replica restored from a snapshot is involved."""
     log: list[Entry] = []
     digests: dict[int, bytes] = {}
@@ -130,7 +136,7 @@ def locks(seed: int, level: int) -> dict[str, Any]:
 
     with mock.patch.object(LockMachine, "apply", noting):
         world = World(compared=False)
-        world.run(steps_of(seed, level))
+        world.run(steps_of(seed))
     genesis = world.genesis
     born = [
         genesis.cluster,
@@ -191,10 +197,10 @@ def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
         changes.RevokeKey(rng.choice(keys)),
         changes.Note(tenant.number, "lock.break", f"lock-{number}", {"reason": "because"}),
     ]
-    if getattr(machine, "level", 1) >= 5:
+    if machine.level >= PORTABLE_TEXT_LEVEL:
         label = rng.choice(LABELS)
         made += [changes.SetTenant(named, label), changes.CreateKey(named, key_of(rng, label))]
-    if getattr(machine, "level", 1) >= 6:
+    if machine.level >= POOLS_AND_KEY_EXPIRY_LEVEL:
         pool, lifetime_ms = rng.choice(["default", "p1", "p2"]), rng.choice([999, 1000, 60_000])
         successor = (f"r{number:011}", bytes(SALT_BYTES), bytes(32))
         made += [
@@ -230,21 +236,21 @@ def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
     return encode(usage.RouterReport(f"router-{rng.randrange(3)}", rng.choice([number, number, number // 2]), parts))
 
 
-def raising(level: int, term: int, frames: list[bytes]) -> bytes:
-    return build_entry(term, 40, frames, Control(level, 220_000_000))
+def raising(term: int, frames: list[bytes]) -> bytes:
+    return build_entry(term, 40, frames, Control(NEWEST, 220_000_000))
 
 
-def meta(seed: int, level: int) -> dict[str, Any]:
+def meta(seed: int) -> dict[str, Any]:
     rng = Random(seed)
     record = record_of(rng)
-    machine = MetaMachine(record) if level == 1 else MetaMachine(record, 1)
+    machine = MetaMachine(record, OLDEST)
     log: list[Entry] = []
     digests: dict[int, bytes] = {}
     for index in range(1, CHANGES + 1):
         term = 1 + index // 100
         payload = None
         if index > 1 and index % 100:
-            if level >= 4 and rng.random() < 0.25:
+            if rng.random() < 0.25:
                 kind, address, options = Kind.METER, "", Options(change=report_of(rng, machine, index))
             elif rng.random() < 0.9:
                 kind, address, options = Kind.CHANGE, "", Options(change=encode(change_of(rng, machine, index)))
@@ -254,7 +260,7 @@ def meta(seed: int, level: int) -> dict[str, Any]:
                 0, 0, bytes([kind]), [0], [address], [0], [rng.randrange(5)], [0], [0], {0: options}
             )
             frames = [encode([Stamped(0, b"\xff\xff", section)])]
-            payload = build_entry(term, index, frames) if index != 40 or level == 1 else raising(level, term, frames)
+            payload = build_entry(term, index, frames) if index != 40 else raising(term, frames)
         machine.apply(index, term, payload)
         log.append((index, term, payload))
         if index % EVERY == 0:
@@ -267,10 +273,10 @@ def write(logs: dict[str, list[dict[str, Any]]], path: str | Path) -> None:
         file.write(msgspec.msgpack.encode(logs))
 
 
-def main(level: int, path: str | Path | None = None) -> None:
-    found = {"locks": [locks(seed, level) for seed in range(TRACES)], "meta": [meta(seed, level) for seed in range(3)]}
-    write(found, path or LOGS / f"level-{level}.xz")
+def main(path: str | Path | None = None) -> None:
+    found = {"locks": [locks(seed) for seed in range(TRACES)], "meta": [meta(seed) for seed in range(3)]}
+    write(found, path or LOGS / f"level-{NEWEST}.xz")
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), *sys.argv[2:])
+    main(*sys.argv[1:])

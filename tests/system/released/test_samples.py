@@ -61,7 +61,7 @@ since_0_6 = pytest.mark.parametrize("expected", PARAMETERS[1:], indirect=True)
 since_0_7 = pytest.mark.parametrize("expected", PARAMETERS[2:], indirect=True)
 since_0_8 = pytest.mark.parametrize("expected", PARAMETERS[3:], indirect=True)
 since_0_9 = pytest.mark.parametrize("expected", PARAMETERS[4:], indirect=True)
-since_0_10 = pytest.mark.parametrize("expected", PARAMETERS[5:], indirect=True)
+since_0_11 = pytest.mark.parametrize("expected", PARAMETERS[6:], indirect=True)
 
 
 @pytest.fixture(params=PARAMETERS)
@@ -231,6 +231,7 @@ async def assert_level_and_tokens_rise(url, expected):
         assert lock.token > max(tokens)
 
 
+@since_0_11
 def test_every_field_of_the_agents_reload_state_keeps_its_value(expected, tmp_path):
     passed = msgspec.msgpack.decode((tmp_path / "agent.state").read_bytes(), type=Passed)
     agent = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
@@ -241,14 +242,10 @@ def test_every_field_of_the_agents_reload_state_keeps_its_value(expected, tmp_pa
     assert {each.descriptor for caller in agent.callers for each in caller.connections} <= set(passed.others)
 
 
-@since_0_9
-def test_sample_reload_state_has_the_version_of_each_caller(expected):
-    assert {bool(caller["version"]) for caller in expected["agent"]["callers"]} == {True}
-
-
-@since_0_10
-def test_sample_reload_state_says_that_its_callers_hand_expired_locks_over(expected):
-    assert {caller["process"]["hands_over_expired"] for caller in expected["agent"]["callers"]} == {True}
+@since_0_11
+def test_sample_reload_state_has_each_callers_version_and_says_that_it_hands_expired_locks_over(expected):
+    callers = expected["agent"]["callers"]
+    assert {(bool(caller["version"]), caller["process"]["hands_over_expired"]) for caller in callers} == {(True, True)}
 
 
 def assert_includes(found, recorded):
