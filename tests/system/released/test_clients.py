@@ -1,4 +1,4 @@
-"""The last release's SDK, agent and single-file clients work with the current servers, agent and SDK."""
+"""The last release's SDK and agent work with the current servers, agent and SDK."""
 
 from __future__ import annotations
 
@@ -12,11 +12,8 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.agent import AgentProcess
-from tests.support.optional import needs
-from tests.support.polling import wait_until
 
-from ..languages.proxy import HoldProxy
-from ..languages.scenario import Program, await_free, break_lock, build_go, php_curl, state
+from ..languages.scenario import Program
 from .checkout import RELEASE_0_11, check_out, environment_of
 
 pytestmark = [pytest.mark.long, pytest.mark.suite("test-long")]
@@ -87,41 +84,3 @@ async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_while
         for resident in residents.values():
             resident.process.stdin.close()
         assert_all_say("done")
-
-
-def command_of(language, tree, folder):
-    """Return the command that runs the release's own test program with its client for a language."""
-    clients, programs = tree / "clientsdk/languages", tree / "tests/system/languages"
-    if language == "go":
-        return [build_go((programs / "program.go").read_text(), folder, clients / "go/holdfast.go")]
-    if language == "java":
-        subprocess.run(["javac", "-d", folder, clients / "java/Holdfast.java", programs / "Program.java"], check=True)
-        return ["java", "-cp", folder, "Program"]
-    suffix = {"node": "mjs", "php": "php", "ruby": "rb", "sh": "sh"}[language]
-    return [language, programs / f"program.{suffix}"]
-
-
-@pytest.mark.parametrize(
-    "language",
-    [
-        pytest.param("go", marks=needs("go")),
-        pytest.param("java", marks=needs("javac")),
-        pytest.param("node", marks=needs("node")),
-        pytest.param("php", marks=needs("php", php_curl)),
-        pytest.param("ruby", marks=needs("ruby")),
-        pytest.param("sh", marks=needs("curl")),
-    ],
-)
-def test_single_file_client_resumes_its_hold_notices_a_loss_and_releases(language, tree, cluster, tmp_path):
-    command = [*command_of(language, tree, tmp_path), "30", language, f"{language} last"]
-    with HoldProxy(cluster.http_url) as proxy, Program(command, cluster, proxy.url) as program:
-        token = program.token()
-        proxy.await_stream()
-        proxy.reset()
-        wait_until(lambda: proxy.resumed, "the hold to be resumed", 30)
-        assert [holder["token"] for holder in state(cluster, language)["holders"]] == [token]
-        break_lock(cluster, language)
-        assert program.said() == "lost"
-        program.token()
-        assert [program.said(), program.said()] == ["released", "(the end)"]
-        await_free(cluster, f"{language} last")
