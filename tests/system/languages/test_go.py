@@ -11,7 +11,7 @@ from tests.system.integration.examples import blocks
 
 from .options import OptionTests
 from .proxy import HoldProxy
-from .scenario import CLIENTS, Program, await_free, build_go
+from .scenario import CLIENTS, PATIENCE_S, Program, await_free, build_go
 
 pytestmark = [needs("go"), pytest.mark.long]
 
@@ -153,3 +153,4 @@ def test_semaphore_in_the_readme_runs(cluster, tmp_path):
     source = f"{first.partition('func main')[0]}{start}{second}\nlog.Print(err)\n}}"
     with Program([build_go(source, tmp_path)], cluster) as running:
         assert running.said().startswith("report 7 on ")
+        assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.

@@ -10,7 +10,7 @@ from tests.support.optional import needs
 from tests.system.integration.examples import blocks
 
 from .options import OptionTests
-from .scenario import CLIENTS, Program, await_free, break_lock
+from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock
 
 pytestmark = [needs("javac"), pytest.mark.long]
 
@@ -124,3 +124,4 @@ def test_semaphore_in_the_readme_runs(cluster, tmp_path):
     main = f"public static void main(String[] args) throws Exception {{ var holdfast = new Holdfast(); {example} }}"
     with Program(build(f"import java.time.Duration; class Main {{ {main} }}", tmp_path), cluster) as running:
         assert running.said().startswith("report 7 on ")
+        assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.

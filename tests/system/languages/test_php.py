@@ -253,6 +253,7 @@ def test_readme_example_prints_the_metadata_of_a_semaphore(cluster):
         ["php", "-r", f"require '{CLIENT}'; $holdfast = new Holdfast\\Client(); {example}"], cluster
     ) as running:
         assert running.said() == "report 7"
+        assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.
 
 
 class RetiredProxy(HoldProxy):

@@ -394,3 +394,4 @@ def test_readme_example_prints_the_metadata_of_a_semaphore(cluster):
     example = blocks((CLIENTS / "ruby/README.md").read_text(), "ruby")[1]
     with Program([*RUBY, f"holdfast = Holdfast.new\n{example}"], cluster) as running:
         assert running.said() == "report 7"
+        assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.
