@@ -294,7 +294,7 @@ class QuotaExceeded(Rejected):
         self.limit = limit or 0
 
     def __str__(self) -> str:
-        # The remedy is not in ``args``, because older SDKs rebuild the attributes from the start of that text.
+        # The remedy is not in ``args``, because the attributes are rebuilt from the start of that text.
         text = super().__str__()
         if self.which not in _QUOTA_REMEDIES or not text.startswith("the quota"):
             return text

@@ -82,7 +82,9 @@ class Machine:
         self.upstream = Upstream(self.peer.core, settings)
 
     def process(self, key: str = "p", *, end_is_seen: bool = True) -> Wire:
-        return Wire(self.agent.process(key, self.upstream, end_is_seen=end_is_seen))
+        wire = Wire(self.agent.process(key, self.upstream, end_is_seen=end_is_seen))
+        wire.process._hands_over_expired = True  # A LISTEN would also subscribe this connection to losses.
+        return wire
 
     def settle(self) -> None:
         self.world.settle()

@@ -14,7 +14,7 @@ from holdfast.core.call import Call
 from holdfast_agent.core import Agent
 from holdfast_agent.key_client import Upstream
 from holdfast_agent.saved import SavedKey, SavedProcess
-from holdfast_common.protocol.agent import AgentMsg, Claim, decode_claim, decode_lock_refusal, decode_lost
+from holdfast_common.protocol.agent import AgentMsg, decode_lock_refusal, decode_lost
 from holdfast_common.protocol.frames import Kind, encode
 from holdfast_common.protocol.messages import Msg, Welcome
 from tests.sdk.world import Promise, World, name_in
@@ -44,9 +44,6 @@ class Socket:
             self.process = self.agent.process("program", program.upstream, end_is_seen=True)
             self.process.connected(self)
             return encode(Welcome(1, "", 1, identity=self.agent.instance))
-        if kind == AgentMsg.CLAIM and program.is_agent_old:
-            claim = decode_claim(body)
-            body = encode(Claim(claim.instance, claim.holds))
         program.requests.append(kind)
         self.deliver()
         self.process.message(self, kind, 1, body)
@@ -110,7 +107,7 @@ class Program:
     def __init__(self, world=None):
         self.world = world or World()
         self.deaf_until_ms = 0.0
-        self.is_agent_old = self.is_quiet = False
+        self.is_quiet = False
         self.before_write = self.before_poll = lambda: None
         self.requests, self.losses, self.background = [], [], []
         self.start_agent("first")

@@ -12,7 +12,6 @@ from holdfast.errors import LockLost
 from holdfast_agent.key_client import Settings
 from holdfast_common.protocol.agent import AgentMsg, Release
 from holdfast_common.protocol.frames import Kind, Options, QuotaShare
-from holdfast_common.protocol.levels import COORDINATING_LEVEL
 from holdfast_common.protocol.limits import SETTLE_MS_MAX
 from tests.sdk.service import PLENTY, TENANT
 from tests.sdk.world import Promise, World, name_in
@@ -69,14 +68,6 @@ def test_idle_locks_of_a_group_share_one_confirmation_and_are_released_at_half_t
     machine.world.log.clear()
     machine.world.pass_time(5_000, grain_ms=100)
     assert not machine.world.log
-
-
-def test_idle_locks_are_released_after_two_seconds_below_level_5(machine):
-    keep_idle(machine, 10)
-    machine.peer.core.group(1).level = COORDINATING_LEVEL
-    machine.world.log.clear()
-    machine.pass_time(SETTLE_MS_MAX + 1_000)
-    assert machine.world.kinds() == [Kind.RELEASE] * 10
 
 
 def test_confirmation_reveals_a_lost_recall(machine):
@@ -212,8 +203,6 @@ def test_waiting_release_is_sent_at_once_when_another_client_tries_the_lock(mach
     assert lock.believed
 
 
-def test_idle_locks_do_not_prevent_a_move_unless_each_needs_a_query(machine):
+def test_idle_locks_do_not_prevent_a_move(machine):
     keep_idle(machine, COST_MAX + 1)
     assert is_move_cheap(machine.peer.core)
-    machine.peer.core.group(1).level = COORDINATING_LEVEL
-    assert not is_move_cheap(machine.peer.core)

@@ -219,15 +219,6 @@ def test_expired_lock_is_handed_over_only_when_a_process_that_has_left_the_agent
     assert not program.is_held(hold)
 
 
-def test_expired_lock_of_an_sdk_that_sends_no_hand_over_is_handed_over_by_the_agent(program):
-    program.acquire("connect")
-    program.agent.processes["program"].hands_over_expired = False
-    hold = renewed(program)
-    program.pass_time(2 * TTL_MS, is_stopped=True)
-    program.release_elsewhere(hold)
-    assert not program.is_held(hold)
-
-
 @pytest.mark.parametrize("ttl_ms", [TTL_MS, 61_000])
 @pytest.mark.parametrize(("expired_ms", "writes"), [(2_000, 1), (ENDED_REASON_MS + 2_000, 0)])
 def test_exit_costs_a_write_only_for_a_lock_that_has_expired_recently(program, ttl_ms, expired_ms, writes):

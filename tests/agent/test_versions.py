@@ -27,7 +27,7 @@ def test_status_shows_versions_after_a_reload_and_keeps_piped_columns(agent_that
 
     with (
         holdfast.sync.connect(agent.url, agent.key),
-        connect_as("holdfast-python"),
+        connect_as("holdfast-python/0.10.0"),
         connect_as("holdfast-python/\x1b[2J" + "9" * 29),
         connect_as("other"),
     ):
@@ -36,9 +36,9 @@ def test_status_shows_versions_after_a_reload_and_keeps_piped_columns(agent_that
         piped = command(*status, environment=agent.environment).stdout
         with Terminal(shlex.join([HOLDFAST, *status]), agent.environment | {"PYTHONUTF8": "1"}) as terminal:
             assert terminal.finish() == 0
-    assert report["process_versions"] == [holdfast.__version__, "0.8 or earlier", "\x1b[2J" + "9" * 28, ""]
+    assert report["process_versions"] == [holdfast.__version__, "0.10.0", "\x1b[2J" + "9" * 28, ""]
     assert piped.splitlines()[-5].split() == ["pid", "uid", "connections", "held", "awaited"]
     assert piped.splitlines()[0].endswith(", 0 SDKs")
     assert f"connections: {report['connections']} served, 0 forwarded" in terminal.shown
     rows = [line.split(maxsplit=5) for line in terminal.shown.splitlines() if line.startswith(f"{os.getpid()} ")]
-    assert [row[5] for row in rows] == [holdfast.__version__, "0.8 or earlier", "\ufffd[2J" + "9" * 28, "unknown"]
+    assert [row[5] for row in rows] == [holdfast.__version__, "0.10.0", "\ufffd[2J" + "9" * 28, "unknown"]

@@ -14,7 +14,7 @@ VARIABLE: Final = "HOLDFAST_TEST_ANCESTRY"
 """The variable with an entry ``LOCK_ID:PID,`` for each enclosing command, outermost first.
 
 :mod:`holdfast.cli._reaper` adds ``PID,``, the process id of the command that it runs, also without a lock. The name
-starts with ``HOLDFAST_TEST_``, because the SDKs of earlier releases warn of any other variable that they do not know.
+starts with ``HOLDFAST_TEST_``, because the SDK warns of any other variable that is not a setting.
 """
 
 

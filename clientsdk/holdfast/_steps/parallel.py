@@ -141,9 +141,8 @@ async def request_each(
 ) -> list[Answer]:
     """Send the same operation for each name, one batch at a time, and return the responses. Raise the first rejection.
 
-    The operations require a cluster at level 4. Once some names have succeeded, throttled operations are retried here,
-    because a caller that started over would be throttled at the same point again. Until then, they are retried for
-    ``wait_ms``.
+    Once some names have succeeded, throttled operations are retried here, because a caller that started over would be
+    throttled at the same point again. Until then, they are retried for ``wait_ms``.
     """
     core, parallel = transport.core, Parallel(transport)
     if not core.ready:

@@ -55,9 +55,8 @@ def announce(credentials: Credentials, listen: str) -> Path:
     temp_path = path.with_suffix(".part")
     with os.fdopen(os.open(temp_path, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
         file.write(msgspec.json.encode(credentials))
-    # An earlier 'up' may still be running after its routers have left this address. File names of 0.4.0 have no process
-    # id.
-    for earlier in [directory / f"{stem}.json", *directory.glob(f"{glob.escape(stem)}.*.json")]:
+    # An earlier 'up' may still be running after its routers have left this address.
+    for earlier in directory.glob(f"{glob.escape(stem)}.*.json"):
         with contextlib.suppress(OSError):
             earlier.unlink()
     temp_path.replace(path)

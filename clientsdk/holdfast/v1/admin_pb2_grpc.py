@@ -333,8 +333,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListUsage(self, request, context):
-        """Lists the usage of tenants, ordered by id. Fails with UNAVAILABLE if a shard group does not respond. In a cluster
-        below level 4, this method and the following ones fail with FAILED_PRECONDITION and reason CONFLICT.
+        """Lists the usage of tenants, ordered by id. Fails with UNAVAILABLE if a shard group does not respond.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -421,7 +420,7 @@ class AdminServiceServicer(object):
 
     def GetCluster(self, request, context):
         """Returns the nodes, the members of each group and the changes that are under way. This requires the operator key.
-        It works at every level, and while groups have no leader.
+        It works even while groups have no leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -437,7 +436,7 @@ class AdminServiceServicer(object):
 
     def CreatePool(self, request, context):
         """Adds a pool of new shard groups, and returns without waiting until it is ready. This requires the operator key.
-        Fails with FAILED_PRECONDITION and reason CONFLICT if the name is in use, or the cluster is below level 6.
+        Fails with FAILED_PRECONDITION and reason CONFLICT if the name is in use.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -153,7 +153,10 @@ class Listen(Struct, array_like=True, gc=False):
     throttling: bool = False
     """Whether the process asks for THROTTLED messages."""
     hands_over_expired: bool = False
-    """Whether the process sends HAND_OVER when a lock with ``renew=False`` expires, if that lock needs it."""
+    """Whether the process sends HAND_OVER when a lock with ``renew=False`` expires, if that lock needs it.
+
+    If not, the agent refuses to acquire such locks for it.
+    """
 
 
 class Lost(Struct, array_like=True, gc=False):

@@ -361,7 +361,7 @@ def test_operation_follows_its_hash_slot_to_another_shard_group(world: World) ->
     promise = Promise()
     Call(peer.core, promise, Kind.GET, A)
     world.pass_time(100)
-    assert lock.state() == State.ASKED
+    assert lock.state() == State.ACQUIRING
     peer.core.message(Msg.TABLE, 0, 0, encode(SlotTable(3, TABLE.groups)))
     world.pass_time(100)
     assert lock.state() == State.HELD

@@ -7,10 +7,9 @@ import pytest
 from holdfast.core.grant import State
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import REGISTRATION_INDEX, Kind, decode_batch
-from holdfast_common.protocol.levels import HARDENED_LEVEL, NEWEST
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
 from tests.sdk.core.refusals import accept, refuse
-from tests.sdk.service import Leader, name_in
+from tests.sdk.service import name_in
 from tests.sdk.world import Peer, World, held
 
 NAME = name_in(1)
@@ -21,15 +20,6 @@ def test_only_the_first_batch_carries_the_registration(world: World) -> None:
     world.settle()
     assert world.kinds() == [Kind.ACQUIRE, Kind.RELEASE]
     assert [REGISTRATION_INDEX in decode_batch(batch).options for _, batch in world.copies] == [True, False]
-
-
-@pytest.mark.parametrize(("level", "router_ms"), [(HARDENED_LEVEL, 1), (NEWEST, 0)])
-def test_older_group_or_router_gets_a_separate_registration(world: World, level: int, router_ms: int) -> None:
-    world.leaders[1] = Leader(1, lambda: world.now_ms, level)
-    peer = world.peer()
-    peer.core.set_router_time(router_ms)
-    held(peer.lock(NAME))
-    assert world.kinds() == [Kind.REGISTER, Kind.ACQUIRE]
 
 
 def test_first_batch_whose_response_is_lost_is_applied_once(world: World) -> None:

@@ -74,7 +74,7 @@ class Schedule:
     def operate(self, peer: Peer) -> None:
         locks = peer.locks
         busy = [lock for lock in locks if lock.state() in (State.HELD, State.LOST)]
-        asking = [lock for lock in locks if lock.state() in (State.ASKED, State.WAITING)]
+        asking = [lock for lock in locks if lock.state() in (State.ACQUIRING, State.WAITING)]
         chance = self.rng.random()
         if busy and chance < 0.5:
             self.rng.choice(busy).release()
@@ -148,7 +148,7 @@ class Schedule:
     def let_go(self, lock: Lock) -> None:
         if lock.state() in (State.HELD, State.LOST):
             lock.release()
-        elif lock.state() in (State.ASKED, State.WAITING):
+        elif lock.state() in (State.ACQUIRING, State.WAITING):
             lock.give_up()
 
 
@@ -161,7 +161,7 @@ class ReusingSchedule(Schedule):
 
     def operate(self, peer: Peer) -> None:
         lock = self.rng.choice(peer.locks) if peer.locks and self.rng.random() < 0.5 else None
-        if lock is None or lock.state() not in (State.HELD, State.ASKED, State.WAITING):
+        if lock is None or lock.state() not in (State.HELD, State.ACQUIRING, State.WAITING):
             super().operate(peer)
             return
         if lock.state() == State.HELD:

@@ -33,7 +33,7 @@ def test_acquire_succeeds_if_the_group_gets_its_share_of_the_quota_in_time(
     lock = peer.lock("a", wait_ms=wait_ms)
     promise = lock.acquire()
     world.pass_time(100)
-    assert lock.state() == State.ASKED
+    assert lock.state() == State.ACQUIRING
     allot(world, 3, held=1)
     world.pass_time(LONGEST_MS)
     assert lock.state() == State.HELD
@@ -117,7 +117,7 @@ def test_waiter_retries_if_the_quota_is_exceeded_when_its_turn_comes(world: Worl
     allot(world, 2, held=0)
     first.release()
     world.settle()
-    assert lock.state() == State.ASKED
+    assert lock.state() == State.ACQUIRING
     allot(world, 3, held=5)
     world.pass_time(LONGEST_MS)
     assert lock.state() == State.HELD
@@ -142,7 +142,7 @@ def test_session_opens_when_session_quota_arrives(world: World, peer: Peer) -> N
     lock = peer.lock("a", session=session)
     promise = lock.acquire()
     world.pass_time(100)
-    assert lock.state() == State.ASKED
+    assert lock.state() == State.ACQUIRING
     allot(world, 3, sessions=1)
     world.pass_time(LONGEST_MS)
     assert lock.state() == State.HELD

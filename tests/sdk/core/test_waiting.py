@@ -147,7 +147,7 @@ def test_reused_lock_object_ignores_the_response_to_a_cancelled_acquire(world: W
     world.flush()
     world.deliver_up(peer)
     world.deliver_down(peer)
-    assert lock.state() == State.ASKED
+    assert lock.state() == State.ACQUIRING
     world.settle()
     assert lock.state() == State.HELD
     assert world.held(1, A, lock.hold.token)

@@ -30,7 +30,7 @@ class KeyFileWatcher:
 
     def hellos(self, hello: bytes) -> dict[str, bytes]:
         """Return a copy of the HELLO message for each API key to try, in order."""
-        # The known key comes first, because agents before 0.6 take another key for another process.
+        # The known key comes first, because the agent may not have accepted a newer one yet.
         fields, tenant = decode_hello(hello), self._keys.tenant or 0
         keys = [key for key in (self._key, *self._keys.candidates()) if key]
         return {key: encode(msgspec.structs.replace(fields, key=key, key_file_tenant=tenant)) for key in keys}

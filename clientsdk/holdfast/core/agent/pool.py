@@ -13,10 +13,11 @@ from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, Protocol
 
+from holdfast.core.too_old import read_welcome
 from holdfast.errors import Forbidden, HoldfastError, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from holdfast_common.protocol.agent import AgentMsg, Listen, Lost, decode_acquire
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.messages import Msg, decode_welcome, hello_with_process
+from holdfast_common.protocol.messages import Msg, hello_with_process
 
 RETRY_MS: Final = 20.0
 RETRY_MS_MAX: Final = 250.0
@@ -26,7 +27,7 @@ LOSS_POLL_MS: Final = 1.0
 IDLE_MS: Final = 10_000.0
 """The idle time after which a connection is closed, unless it is the only one."""
 LISTEN_AGAIN_MS: Final = 250.0
-"""The minimum time between two repeated requests for quiet grants, which an agent before 0.5 never accepts."""
+"""The minimum time between two repeated requests for quiet grants, which the agent may decline."""
 _listen: Final = partial(Listen, hands_over=True, reconnects=True, throttling=True, hands_over_expired=True)
 _LISTEN: Final = encode(_listen())
 _LISTEN_QUIETLY: Final = encode(_listen(quiet=True))
@@ -365,7 +366,7 @@ class AgentPool:
             response = await connection.exchange(Msg.HELLO, hello, until_ms)
             if isinstance(response, HoldfastError):
                 raise response
-            welcome = decode_welcome(response)
+            welcome = read_welcome(response, "agent")
             if self.key_file is not None:
                 self.key_file.on_accepted(key, welcome.tenant)
             await connection.exchange(

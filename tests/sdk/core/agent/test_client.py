@@ -52,9 +52,7 @@ def test_lock_without_renewal_is_lost_at_its_deadline_without_a_request(program)
     assert AgentMsg.CLAIM not in program.requests
 
 
-@pytest.mark.parametrize("is_agent_old", [False, True])
-def test_timer_does_not_keep_a_lock_beyond_max_hold(program, is_agent_old):
-    program.is_agent_old = is_agent_old
+def test_timer_does_not_keep_a_lock_beyond_max_hold(program):
     hold = program.acquire(listens=True, max_hold_ms=20_000)
     program.pass_time(20_000)
     assert hold.state is HELD
