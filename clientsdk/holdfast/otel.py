@@ -32,7 +32,7 @@ except ModuleNotFoundError as missing:
     raise ModuleNotFoundError(f"holdfast.otel needs OpenTelemetry: {install_command('otel')}") from missing
 
 from holdfast._util.sampling import IF_SLOW_OR_FAILED, Budget, Sample, Sampler, Total
-from holdfast.core.grant import Listener
+from holdfast.core.base_hold import Listener
 from holdfast.core.lock import Hold
 from holdfast.core.trace import TraceContext
 from holdfast.errors import InvalidArgument, LockTimeout

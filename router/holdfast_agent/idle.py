@@ -13,11 +13,11 @@ from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
+from holdfast.core.base_hold import HELD
 from holdfast.core.call import NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.confirmations import CONFIRMATION_TTL_MS, Confirmations
 from holdfast.core.delegated import DelegatedHold
-from holdfast.core.grant import HELD
 from holdfast.core.lease import GroupClient
 from holdfast.core.saved import SavedHold
 from holdfast_common.protocol.agent import IDLE_LOCKS, Acquire

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.agent.pool import LISTEN_AGAIN_MS
+from holdfast.core.base_hold import HELD
 from holdfast.core.call import Call
-from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 from holdfast.errors import LockLost
 from holdfast_common.protocol.agent import AgentMsg, LeaseQuery, Listen, Release

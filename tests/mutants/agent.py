@@ -7,8 +7,8 @@ from math import inf
 
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
+from holdfast.core.base_hold import HELD
 from holdfast.core.confirmations import Confirmations
-from holdfast.core.grant import HELD
 from holdfast.core.lease import GroupClient
 from holdfast_agent.key_client import Reply
 from holdfast_agent.locks import OwnLock

@@ -9,7 +9,7 @@ from holdfast._steps import claims
 from holdfast._transport.dialer import Dialer
 from holdfast._transport.dialing import DialPlan
 from holdfast.core import _stalls
-from holdfast.core.grant import LazyRelease
+from holdfast.core.base_hold import LazyRelease
 from holdfast.core.lock import Hold
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch

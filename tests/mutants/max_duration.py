@@ -1,8 +1,8 @@
 """Bugs in the limit on how long a lock is held."""
 
 from holdfast.core.agent.hold import AgentHold
+from holdfast.core.base_hold import HELD
 from holdfast.core.duration import DurationLimit
-from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch

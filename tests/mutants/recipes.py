@@ -17,10 +17,10 @@ from holdfast._steps import claims, gate, once
 from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.election import Leader
 from holdfast._steps.parallel import Attempt, Parallel, request_each
+from holdfast.core.base_hold import HELD
 from holdfast.core.batch import NO_CALLER
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
-from holdfast.core.grant import HELD
 from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches

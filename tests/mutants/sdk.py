@@ -8,9 +8,9 @@ from typing import Any
 
 from holdfast.core import lease as leases
 from holdfast.core.base_channel import Channel
+from holdfast.core.base_hold import State
 from holdfast.core.batch import NO_CALLER, Batch
 from holdfast.core.client import ClientCore
-from holdfast.core.grant import State
 from holdfast.core.lease import GroupClient, Lease
 from holdfast.core.lock import Hold, PlainLease
 from holdfast.core.runtime import fail

@@ -19,8 +19,8 @@ from holdfast._client.info import lock_info
 from holdfast._transport.base import CLOSE_TIMEOUT_S
 from holdfast._transport.url import Address
 from holdfast.core.agent.hold import QUERY_TIMEOUT_MS
+from holdfast.core.base_hold import RELEASING, BaseHold
 from holdfast.core.client_number import UNUSED_MS
-from holdfast.core.grant import RELEASING, Grant
 from holdfast.core.lease import GroupClient, _BackgroundOperation
 from holdfast.errors import (
     AlreadyHeld,
@@ -222,7 +222,7 @@ class Machine:
         """Exempt the holds that the agent was still releasing. Like its other holds, they last until they expire."""
         grants: set[tuple[str, int]] = set()
         for caller in self._unfinished_callers():
-            if isinstance(caller, Grant) and caller.state is RELEASING:
+            if isinstance(caller, BaseHold) and caller.state is RELEASING:
                 grants.add((caller.name, caller.token))
             elif isinstance(caller, _BackgroundOperation) and caller._kind == Kind.RELEASE:
                 grants.add((caller._name, caller._token))

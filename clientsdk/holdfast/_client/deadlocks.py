@@ -14,7 +14,7 @@ from holdfast._transport.agent.aio import TaskHold, TransportWithAgent
 from holdfast._transport.base import Transport
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
-from holdfast.core.grant import ACQUIRING, HELD, WAITING
+from holdfast.core.base_hold import ACQUIRING, HELD, WAITING
 from holdfast.core.lock import Hold
 from holdfast.errors import Deadlock, InvalidArgument, LockTimeout
 from holdfast_common.protocol.deadlocks import (

@@ -7,8 +7,8 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
+from holdfast.core.base_hold import HELD
 from holdfast.core.call import Answer, CoordinatingCall
-from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import Waiter, complete

@@ -11,7 +11,7 @@ from holdfast._client.holder import Holder
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.blocks import WithBlock
 from holdfast._util.process_id import current_fork_marker
-from holdfast.core.grant import IDLE
+from holdfast.core.base_hold import IDLE
 from holdfast_common.protocol.frames import Reason
 
 ThreadGrant = GrantRecord["ThreadHolder"]

@@ -14,8 +14,8 @@ from typing import Protocol
 
 from holdfast_common.protocol.frames import Loss, Options, Reason
 
+from .base_hold import Listener, State
 from .duration import DurationLimit
-from .grant import Listener, State
 from .lock import SessionOfLocks
 from .runtime import Waiter
 from .trace import TraceContext

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from holdfast.core.base_hold import State
 from holdfast.core.call import Call
 from holdfast.core.delegated import DelegatedHold
-from holdfast.core.grant import State
 from holdfast.core.lease import HELD_QUERIED_MAX
 from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.errors import LockTimeout

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from holdfast.core.base_hold import State
 from holdfast.core.call import Call
-from holdfast.core.grant import State
 from holdfast.core.lease import BACKGROUND_PAUSE_MS_MAX
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind

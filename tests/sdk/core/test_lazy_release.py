@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.base_hold import State
 from holdfast.core.delegated import DelegatedHold
-from holdfast.core.grant import State
 from holdfast.errors import ClientClosed, LockTimeout, Unavailable
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, Mode

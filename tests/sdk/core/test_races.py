@@ -7,8 +7,8 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from holdfast.core.base_hold import State
 from holdfast.core.call import Call
-from holdfast.core.grant import State
 from holdfast.errors import ClientClosed, LockLost, OutcomeUnknown, SessionLost, Unavailable
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import EventKind, Kind, Reason

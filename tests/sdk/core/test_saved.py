@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast.core.grant import State
+from holdfast.core.base_hold import State
 from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.errors import LockTimeout
 from holdfast_common.protocol.frames import Reason, encode

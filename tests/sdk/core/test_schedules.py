@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from holdfast.core.grant import State
+from holdfast.core.base_hold import State
 from holdfast.core.lock import TICKET_GRACE_MS
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.core.grant import State
+from holdfast.core.base_hold import State
 from holdfast.errors import (
     AlreadyHeld,
     SessionLost,

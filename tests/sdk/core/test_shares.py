@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.base_hold import State
 from holdfast.core.call import CoordinatingCall
-from holdfast.core.grant import State
 from holdfast.core.refusals import SHARE_PAUSES_MS, refusal
 from holdfast.errors import QuotaExceeded
 from holdfast_common.protocol.frames import MEMORY, Kind, MarkKind, Options, QuotaShare, Status

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from holdfast.core.base_channel import THROTTLE_JITTER, THROTTLE_PAUSE_MS_MAX
+from holdfast.core.base_hold import State
 from holdfast.core.call import Call
 from holdfast.core.delegated import DelegatedHold
-from holdfast.core.grant import State
 from holdfast.core.runtime import RETRIES_PER_S, RETRIES_PER_SEND, RETRIES_SAVED_MAX, RetryPace
 from holdfast.errors import HoldfastError, LockTimeout, OutcomeUnknown, SessionLost, Throttled
 from holdfast_common.protocol.errors import Code

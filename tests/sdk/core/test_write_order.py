@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.base_hold import State
 from holdfast.core.call import Call, CoordinatingCall
-from holdfast.core.grant import State
 from holdfast.errors import OutcomeUnknown, Unavailable
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import REFUSABLE, Kind, MarkKind, Options, Status

@@ -12,8 +12,8 @@ from holdfast._client.grant import AMBIGUOUS, GrantRecord
 from holdfast._client.holder import Holder
 from holdfast._steps.base import WaitLimit, new_hold
 from holdfast._transport.base import Transport
+from holdfast.core.base_hold import HELD
 from holdfast.core.finish import Finish, Record, WorkGrant, unrecorded_error
-from holdfast.core.grant import HELD
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter
 from holdfast.core.trace import TraceContext

@@ -24,7 +24,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast._util.greenlets import main_greenlet_errors
 from holdfast._util.tables import members_of
 from holdfast._util.working_threads import queued_jobs, working_threads
-from holdfast.core.grant import HELD
+from holdfast.core.base_hold import HELD
 from holdfast.core.lock import Hold
 from holdfast_common.protocol.frames import Reason
 

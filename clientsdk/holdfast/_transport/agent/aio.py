@@ -20,9 +20,9 @@ from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent.hold import REFRESH_AFTER_FRACTION, AgentHold
 from holdfast.core.agent.pool import Connection, Step
+from holdfast.core.base_hold import HELD, Listener
 from holdfast.core.client import LOOK_MS
 from holdfast.core.expiry import expiry_text
-from holdfast.core.grant import HELD, Listener
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.runtime import BUCKET_MS, Waiter, complete, fail
 from holdfast.errors import HoldfastError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.agent.hold import QUERY_TIMEOUT_MS, AgentHold
-from holdfast.core.grant import HELD, LOST
+from holdfast.core.base_hold import HELD, LOST
 from holdfast.errors import LockLost, Unavailable
 from holdfast_agent.idle import RELEASE_WITHIN_MS
 from holdfast_common.protocol.agent import AgentMsg

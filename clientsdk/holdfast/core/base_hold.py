@@ -63,11 +63,11 @@ class LockLease(Lease):
 
     __slots__ = ()
 
-    def attach(self, hold: Grant) -> None:
+    def attach(self, hold: BaseHold) -> None:
         """Add a granted hold to this lease."""
         raise NotImplementedError
 
-    def detach(self, hold: Grant) -> None:
+    def detach(self, hold: BaseHold) -> None:
         """Remove a hold from this lease."""
         raise NotImplementedError
 
@@ -76,7 +76,7 @@ class LockLease(Lease):
         return None
 
 
-class Grant(AbstractHold):
+class BaseHold(AbstractHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
@@ -248,7 +248,7 @@ class Grant(AbstractHold):
         if duration is None or lease is None or self.core.closed or self.core.clock() < duration.until_ms:
             return
         for hold in lease.holds_of(self.token):
-            assert isinstance(hold, Grant)
+            assert isinstance(hold, BaseHold)
             duration.end(hold)
 
     def release_overdue(self) -> None:
@@ -408,12 +408,12 @@ class Grant(AbstractHold):
             fail(waiter, error)
 
 
-class LazyRelease(Grant):
+class LazyRelease(BaseHold):
     """Takes over the grant of a hold in order to release it, so that the hold can be acquired again at once."""
 
     __slots__ = ("batch", "waiting_acquires")
 
-    def __init__(self, hold: Grant, within_ms: float) -> None:
+    def __init__(self, hold: BaseHold, within_ms: float) -> None:
         super().__init__(hold.core, hold.name, hold.ttl_ms, None, False)
         self.waiting_acquires: deque[Callable[[], None]] = deque()
         """The callbacks that send the acquires of the same name which wait for this release."""
