@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast._client.grant import GrantRecord
+from holdfast._client.grant import Grant
 from holdfast._transport.agent.aio import TaskHold
 from holdfast.core import _stalls, client
 from holdfast.core.lease import GroupClient
@@ -12,7 +12,7 @@ from holdfast_router.operations.resumable import ResumableHolding
 
 from .mutant import Mutant, Promise, Selection, patch, patches
 
-_LOCK_LOST, _HOLDING_LOST = GrantRecord.hold_lost, ConnectionHolding.hold_lost
+_LOCK_LOST, _HOLDING_LOST = Grant.hold_lost, ConnectionHolding.hold_lost
 
 
 def _combinations(*ids: str) -> tuple[Selection, ...]:
@@ -20,12 +20,12 @@ def _combinations(*ids: str) -> tuple[Selection, ...]:
     return tuple(Selection((f"{test}[{each}]",), children=True) for each in ids)
 
 
-def _releases_during_the_block(self: GrantRecord, reason: Reason, text: str) -> None:
+def _releases_during_the_block(self: Grant, reason: Reason, text: str) -> None:
     _LOCK_LOST(self, reason, text)
     self.release_if_lost()
 
 
-def _ignores_an_expiry(self: GrantRecord, reason: Reason, text: str) -> None:
+def _ignores_an_expiry(self: Grant, reason: Reason, text: str) -> None:
     if reason != Reason.EXPIRED:
         _LOCK_LOST(self, reason, text)
 
@@ -39,13 +39,13 @@ MUTANTS = (
     Mutant(
         "a stolen lock that is released while its block cleans up",
         Promise.ONE_HOLDER,
-        patch(GrantRecord, "hold_lost", _releases_during_the_block),
+        patch(Grant, "hold_lost", _releases_during_the_block),
         _combinations("steal-asyncio", "steal-cli"),
     ),
     Mutant(
         "a lock object that ignores the expiry of its lease",
         Promise.TOLD,
-        patch(GrantRecord, "hold_lost", _ignores_an_expiry),
+        patch(Grant, "hold_lost", _ignores_an_expiry),
         _combinations("proxy_vanishes-asyncio", "proxy_vanishes-threads"),
     ),
     Mutant(

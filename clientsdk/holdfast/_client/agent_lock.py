@@ -11,11 +11,11 @@ from holdfast.errors import HoldfastError, Unavailable
 from holdfast_common.protocol.frames import Mode
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 
-from .grant import GrantRecord
+from .grant import Grant
 from .task_holder import TaskHolder
 
 
-class AgentGrant(GrantRecord[TaskHolder]):
+class AgentGrant(Grant[TaskHolder]):
     """An acquire that goes through the agent, unless it is for a lock that the agent only forwards."""
 
     __slots__ = ()

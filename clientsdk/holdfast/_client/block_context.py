@@ -13,9 +13,9 @@ from copy import copy
 from typing import Any, Final, TypeVar, cast
 from weakref import ref
 
-from .grant import RELEASED, GrantRecord
+from .grant import RELEASED, Grant
 
-G = TypeVar("G", bound=GrantRecord[Any])
+G = TypeVar("G", bound=Grant[Any])
 
 _SWEEP_INTERVAL: Final = 32
 _blocks: Final[ContextVar[Mapping[ref[Any], Block]]] = ContextVar("holdfast blocks", default={})  # noqa: B039 - constant
@@ -27,7 +27,7 @@ class Block:
 
     __slots__ = ("grant_ref", "hold", "keeps_grant")
 
-    def __init__(self, grant: GrantRecord[Any]) -> None:
+    def __init__(self, grant: Grant[Any]) -> None:
         self.grant_ref, self.hold, self.keeps_grant = ref(grant), grant.hold, False
 
     def grant(self, template: G) -> G:
@@ -42,7 +42,7 @@ def find(lock: object) -> Block | None:
     return blocks.get(ref(lock)) if (blocks := _blocks.get()) else None
 
 
-def enter(lock: object, handle: object, grant: GrantRecord[Any]) -> Block | None:
+def enter(lock: object, handle: object, grant: Grant[Any]) -> Block | None:
     """Record the start of a block, whose ``as`` target is ``handle``, and return the block that it hides."""
     blocks, key = _blocks.get(), ref(lock)
     if len(blocks) % _SWEEP_INTERVAL >= _SWEEP_INTERVAL - 2:  # Each task of an endless chain may add two entries.
@@ -52,7 +52,7 @@ def enter(lock: object, handle: object, grant: GrantRecord[Any]) -> Block | None
     return blocks.get(key)
 
 
-def leave(lock: object, grant: GrantRecord[Any], outer: Block | None) -> None:
+def leave(lock: object, grant: Grant[Any], outer: Block | None) -> None:
     """Record the end of a block, unless another context has entered it."""
     blocks, key = {**_blocks.get()}, ref(lock)
     if (block := blocks.pop(key, None)) is not None and block.grant_ref() is grant:
@@ -74,7 +74,7 @@ def start_acquire(lock: Any) -> None:
     block.keeps_grant = keeps_grant
 
 
-def finish_acquire(lock: object, grant: GrantRecord[Any]) -> None:
+def finish_acquire(lock: object, grant: Grant[Any]) -> None:
     block = find(lock)
     if block is not None and (not block.keeps_grant or (grant.holder.block is block and not block.hold.reason)):
         block.grant_ref, block.hold = ref(grant), grant.hold

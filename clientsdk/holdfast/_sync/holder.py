@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from typing import Self, cast
 
-from holdfast._client.grant import CALL, GrantRecord, LostCallback
+from holdfast._client.grant import CALL, Grant, LostCallback
 from holdfast._client.holder import Holder
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._util.blocks import WithBlock
@@ -14,7 +14,7 @@ from holdfast._util.process_id import current_fork_marker
 from holdfast.core.base_hold import IDLE
 from holdfast_common.protocol.frames import Reason
 
-ThreadGrant = GrantRecord["ThreadHolder"]
+ThreadGrant = Grant["ThreadHolder"]
 
 
 def transport_of(grant: ThreadGrant) -> ThreadTransport:

@@ -8,7 +8,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from holdfast._client.base_lock import BaseLock
 from holdfast._client.callbacks import CallbackChain
-from holdfast._client.grant import AMBIGUOUS, GrantRecord
+from holdfast._client.grant import AMBIGUOUS, Grant
 from holdfast._client.holder import Holder
 from holdfast._steps.base import WaitLimit, new_hold
 from holdfast._transport.base import Transport
@@ -24,7 +24,7 @@ Plan = TypeVar("Plan")
 G = TypeVar("G", bound="RecipeGrant[Any]")
 
 
-class RecipeGrant(GrantRecord[Any], Generic[Plan]):
+class RecipeGrant(Grant[Any], Generic[Plan]):
     """One acquire of a recipe. Each subclass is the strategy of one recipe, for both asyncio and threads."""
 
     transport: Transport
