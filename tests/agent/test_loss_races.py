@@ -13,7 +13,7 @@ from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.suite("test-integration")
 
-MODULES = ("holdfast.core.agent.hold", "holdfast._client.grant", "holdfast._sync.holder")
+MODULES = ("holdfast.core.agent.hold", "holdfast._client.grant", "holdfast._sync.owner")
 
 
 @pytest.mark.parametrize("is_reused", [False, True])

@@ -12,7 +12,7 @@ from typing import Any
 
 import holdfast
 from holdfast._client.recipes.claims import ClaimGrant
-from holdfast._client.task_holder import TaskGrant, TaskHolder
+from holdfast._client.task_owner import TaskGrant, TaskOwner
 from holdfast.core import delegated
 from holdfast.core.agent.client import AgentCore
 from holdfast.core.lock import Hold
@@ -45,7 +45,7 @@ def _nothing(*_: object) -> None:
     """Stand in for a step that is forgotten."""
 
 
-def _only_sets_lost(self: TaskHolder, grant: TaskGrant, reason: Reason) -> None:
+def _only_sets_lost(self: TaskOwner, grant: TaskGrant, reason: Reason) -> None:
     if grant.lost_signal is not None:
         grant.lost_signal.set(reason)
 
@@ -105,8 +105,8 @@ _FLOOD = "test_flooding_tenant_stays_within_work_budgets"
 _DONE_AT_ONCE = "test_claimed_work_can_be_marked_done_without_waiting_through_an_agent"
 
 MUTANTS = (
-    _mutant("lost stays unset", Promise.TOLD, patch(TaskHolder, "notify_loss", _nothing), _CUT_OFF),
-    _mutant("on_lost is not called", Promise.TOLD, patch(TaskHolder, "notify_loss", _only_sets_lost), _CUT_OFF),
+    _mutant("lost stays unset", Promise.TOLD, patch(TaskOwner, "notify_loss", _nothing), _CUT_OFF),
+    _mutant("on_lost is not called", Promise.TOLD, patch(TaskOwner, "notify_loss", _only_sets_lost), _CUT_OFF),
     _mutant(
         "only the agent reports a loss", Promise.TOLD, patch(AgentCore, "advance", _keeps_no_time),
         "test_holder_is_notified_of_loss_after_agent_is_killed",

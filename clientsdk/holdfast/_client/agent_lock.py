@@ -12,10 +12,10 @@ from holdfast_common.protocol.frames import Mode
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 
 from .grant import Grant
-from .task_holder import TaskHolder
+from .task_owner import TaskOwner
 
 
-class AgentGrant(Grant[TaskHolder]):
+class AgentGrant(Grant[TaskOwner]):
     """An acquire that goes through the agent, unless it is for a lock that the agent only forwards."""
 
     __slots__ = ()

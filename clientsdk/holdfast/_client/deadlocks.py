@@ -31,7 +31,7 @@ from holdfast_common.protocol.frames import Mode, Options, encode
 from holdfast_common.protocol.messages import Msg
 
 from .enclosing import enclosing_grants, is_enclosed
-from .ownership.holdings import AnyHold, Core, Holdings, Owner, explain_wait, likely_tokens, owner_of
+from .ownership.holdings import AnyHold, Core, Holdings, TaskOrThread, explain_wait, likely_tokens, owner_of
 
 OnDeadlock = Literal["warn", "raise"]
 
@@ -138,7 +138,7 @@ class _PendingAcquire:
     hold: AnyHold
     acquire_id: int
     """The number that distinguishes this acquire from others through the same hold."""
-    owner: Owner
+    owner: TaskOrThread
     first_seen_ms: float
     error: Deadlock | None = None
 

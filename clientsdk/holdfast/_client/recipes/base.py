@@ -9,7 +9,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 from holdfast._client.base_lock import BaseLock
 from holdfast._client.callbacks import CallbackChain
 from holdfast._client.grant import AMBIGUOUS, Grant
-from holdfast._client.holder import Holder
+from holdfast._client.owner import Owner
 from holdfast._steps.base import WaitLimit, new_hold
 from holdfast._transport.base import Transport
 from holdfast.core.base_hold import HELD
@@ -35,7 +35,7 @@ class RecipeGrant(Grant[Any], Generic[Plan]):
     was_acquired = False
     """Whether this acquire, or one that it follows, has succeeded."""
 
-    def __init__(self, transport: Transport, hold: Hold, holder: Holder) -> None:
+    def __init__(self, transport: Transport, hold: Hold, holder: Owner) -> None:
         super().__init__(transport, hold, holder)
         self.name, self.ttl_ms, self.options = hold.name, hold.ttl_ms, hold.options
 
