@@ -32,7 +32,7 @@ from holdfast_common.servers.telemetry import TraceBudget
 from holdfast_common.servers.telemetry.metrics import Instruments, Observations
 from holdfast_common.servers.telemetry.metrics_server import MetricsServer
 
-from .locks import OwnLock
+from .own_lock import OwnLock
 from .server import KEYS_MAX, AgentServer
 
 if TYPE_CHECKING:

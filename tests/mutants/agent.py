@@ -11,7 +11,7 @@ from holdfast.core.base_hold import HELD
 from holdfast.core.confirmations import Confirmations
 from holdfast.core.lease import GroupClient
 from holdfast_agent.key_client import Reply
-from holdfast_agent.locks import OwnLock
+from holdfast_agent.own_lock import OwnLock
 from holdfast_agent.quiet import QuietGrants
 from holdfast_common.protocol.frames import Reason
 

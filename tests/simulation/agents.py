@@ -31,7 +31,7 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast_agent.core import SWEEP_MS, Agent
-from holdfast_agent.locks import OwnLock
+from holdfast_agent.own_lock import OwnLock
 from holdfast_agent.saved import SavedKey, SavedProcess
 from holdfast_agent.upstream import TIMEOUT_S, KeyTransport
 from holdfast_common.protocol.agent import (
