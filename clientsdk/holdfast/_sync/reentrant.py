@@ -31,6 +31,7 @@ class ReentrantLock(Nesting, Lock):
         owner, lock = self._acquires.current_owner(), None
         try:
             grant = self._adopt(acquire, owner) if acquire.is_block else None
+            # The block enters an earlier acquire, whose lease may have run out on this clock but not in the service.
             if grant is not None and not grant.record.is_valid:
                 with self._confirming(acquire, grant):
                     self._run(grant.record, grant.record.confirm())
@@ -97,5 +98,6 @@ class ReentrantLock(Nesting, Lock):
         except BaseException:
             self._end_interrupted_acquire(acquire, grant)
             raise
-        if error is None and grant.acquires and not grant.record.is_valid:
+        is_lost_in_inner_block = bool(grant.acquires) and not grant.record.is_valid
+        if error is None and is_lost_in_inner_block:  # The loss must not replace the block's own exception.
             raise grant.record.not_held_error()
