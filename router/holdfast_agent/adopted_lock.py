@@ -301,8 +301,8 @@ class AdoptedRelease(NullWaiter):
     """Releases an adopted lock. The process gets the response or the first error, and retries continue for a TTL.
 
     During an outage, they continue for at least ``SHARED_RETRY_MS``. An outage makes a lease last longer.
-    ``on_shutdown`` is called if the agent stops before it has sent the release. The lock may also be one that this agent
-    has forgotten.
+    ``on_shutdown`` is called if the agent stops before it has sent the release. The lock may also be one that this
+    agent has forgotten.
 
     The group frees such a lock at once only for the agent that has taken it over with a SETTLE. But a previous agent
     that has received the release may have granted the lock to another process, and a SETTLE would take it from that

@@ -31,7 +31,7 @@ class ReentrantLock(Nesting, Lock):
         owner, lock = self._acquires.current_owner(), None
         try:
             grant = self._adopt(acquire, owner) if acquire.is_block else None
-            # The block enters an earlier acquire, whose lease may have run out on this clock but not in the service.
+            # A block that is meant for a lost grant must raise the loss instead of acquiring again.
             if grant is not None and not grant.record.is_valid:
                 with self._confirming(acquire, grant):
                     self._run(grant.record, grant.record.confirm())
