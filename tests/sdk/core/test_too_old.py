@@ -7,14 +7,11 @@ import pytest
 from holdfast.core.call import Call, CoordinatingCall
 from holdfast.core.claim import ClaimHold
 from holdfast.errors import Unavailable, VersionMismatch
-from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, Options, encode
 from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_common.protocol.messages import GroupRole, Msg
 from tests.sdk.service import name_in
 from tests.sdk.world import Promise, held
-
-from .refusals import refuse
 
 NAME = name_in(1)
 
@@ -67,12 +64,12 @@ def test_holder_in_a_group_below_the_serving_level_loses_its_lock_without_a_busy
     assert not kept.believed
 
 
-@pytest.mark.parametrize("operation", ["claim", "withdraw"])
-def test_recipe_in_a_group_without_a_leader_fails_definitely(world, operation):
+@pytest.mark.parametrize("operation", ["acquire", "claim", "withdraw"])
+def test_write_in_a_group_without_a_leader_fails_definitely(world, operation):
     peer = world.peer()
     peer.core.group(1).level = 0
-    refuse(world, Code.UNAVAILABLE)
     promise = start(peer, operation)
-    world.pass_time(peer.core.timeout_ms + 100)
+    world.flush()
+    world.step(peer.core.timeout_ms + 100)  # The router keeps a request until its deadline, so its refusal is late.
     assert isinstance(promise.error, Unavailable)
     assert promise.error.definite
