@@ -23,7 +23,7 @@ READER, LOCKER, PREFIXED, OTHER = (key_text(name) for name in ("reader", "locker
 class Node:
     """A node with two lock groups by default. Tenant 1 has an API key for every role, and tenant 2 has one key."""
 
-    def __init__(self, root: Path, groups: int = 2, level: int | None = None) -> None:
+    def __init__(self, root: Path, groups: int = 2) -> None:
         (address,) = free_addresses(1)
         formed = json.loads(
             run("form", "--nodes", address, "--groups", str(groups), "--replicas", "1", "--out", str(root)).stdout
@@ -40,8 +40,6 @@ class Node:
                 msgspec.to_builtins(key_of(PREFIXED, KeyRole.ADMIN, "mine/", name="prefixed")),
             ]
             formation["tenants"].append(msgspec.to_builtins(tenant_of(2, key_of(OTHER))))
-            if level is not None:
-                formation |= {"first_level": level, "requires": level}
             path.write_text(json.dumps(formation))
         self.process = NodeProcess(root / "node-1")
 
