@@ -37,8 +37,8 @@ async def refuse_old_level(disk: Disk, seeds: Sequence[str], tls: Certificates |
         raise FormationError(
             f"{disk.place} is at level {formation.requires}, but this release serves only at level {SERVING_LEVEL}. "
             "Raising the level cannot be undone, so the data is unchanged. To raise it, stop all routers and nodes, "
-            "copy every data directory, install this release everywhere, and start each node once with --raise-level "
-            "or HOLDFAST_NODE_RAISE_LEVEL=true (docs/operations/upgrading.md#from-a-level-below-9)"
+            "copy every data directory, install this release everywhere, and start each node once with --raise-level, "
+            "or with raise-level = true in its settings (docs/operations/upgrading.md#from-a-level-below-9)"
         )
     log.info("the other nodes have raised the level, and this node follows", extra={"level": SERVING_LEVEL})
 
