@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from starlette.types import Message, Scope
 
@@ -20,9 +20,6 @@ from ..traces.tracer import log_fields
 from ..turns import Owner
 from . import asgi
 
-if TYPE_CHECKING:
-    from .connection import HttpConnection
-
 EXCHANGE: Final = asgi.EXCHANGE
 TENANT: Final = "tenant"
 """The key of the caller's tenant in ``scope["state"]``. It is set after authentication."""
@@ -32,6 +29,22 @@ _STATUS_LINES: Final = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\
 _BODILESS: Final = (204, 304)
 _HUNG_UP: Final[int] = getattr(select, "POLLRDHUP", select.POLLHUP)
 """The poll event for a closed peer. On Linux it is reported before the remaining data has been read."""
+
+
+class Carrier(Protocol):
+    """The connection that carries an exchange. ``connection`` implements it."""
+
+    loop: asyncio.AbstractEventLoop
+    transport: asyncio.Transport
+    drain_waiter: asyncio.Future[None] | None
+    closes_after_response: bool
+
+    def assign(self, tenant: int) -> None: ...
+    def exempt(self) -> None: ...
+    def pause_reading(self) -> None: ...
+    def resume_reading(self) -> None: ...
+    def write(self, data: bytes) -> None: ...
+    def on_response_complete(self, *, keeps_alive: bool) -> None: ...
 
 
 class Exchange:
@@ -64,7 +77,7 @@ class Exchange:
     )
 
     def __init__(
-        self, connection: HttpConnection, scope: Scope, request_id: bytes, *, keeps_alive: bool, expects_continue: bool
+        self, connection: Carrier, scope: Scope, request_id: bytes, *, keeps_alive: bool, expects_continue: bool
     ) -> None:
         self._connection = connection
         self.scope = scope
