@@ -242,7 +242,7 @@ async def test_admin_view_of_locks_matches_tenant_view(settings: dict[str, str],
     assert seen["holders"][0]["token"] == lock.token
     assert await shown("get", name, "--tenant", "default") == seen
     assert await shown("list", name, "--tenant", "default") == seen
-    assert seen["mode"] == "shared"
+    assert seen["holders"][0]["shared"]
     assert (await run("break", name, "--tenant", "default", settings=settings)).returncode == 0
     assert await lock.lost.wait() == sdk.Reason.FORCED
     with pytest.raises(sdk.LockLost):

@@ -83,7 +83,7 @@ def test_used_up_quota_starts_with_the_remedy(run):
     assert "the quota 'held' is used up: the tenant's limit is 0" in messages
 
 
-def test_quota_error_keeps_the_arguments_from_which_older_sdks_rebuild_it():
+def test_quota_error_can_be_rebuilt_from_its_message():
     error = QuotaExceeded("held", 10, shared_out=True)
     assert error.args == ("the quota 'held' is used up: the tenant's limit is 10",)
     for message in (error.args[0], str(error)):
