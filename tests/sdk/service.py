@@ -59,11 +59,11 @@ def monotonic_ms() -> float:
 class Leader:
     """A shard group with one replica and no log. Entries are applied as they arrive."""
 
-    def __init__(self, group: int, clock_ms: Callable[[], float], level: int = NEWEST) -> None:
+    def __init__(self, group: int, clock_ms: Callable[[], float]) -> None:
         slots = tuple(range(GROUPS.index(group), SLOTS, len(GROUPS))) if group in GROUPS else ()
         shares = (QuotaShare(TENANT, 1, PLENTY, PLENTY, PLENTY),)
         self.group = group
-        self.machine = LockMachine(Genesis("test", group, slots, shares, level=level))
+        self.machine = LockMachine(Genesis("test", group, slots, shares, level=NEWEST))
         self.watches = Watches(group, self.machine)
         self.asked: dict[tuple[Connection, int], WatchRequest] = {}
         self.term = 0

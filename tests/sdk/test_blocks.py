@@ -160,7 +160,7 @@ async def test_unencodable_or_too_long_prefix_is_rejected(client: holdfast.Clien
 
 @pytest.mark.usefixtures("steady_clock")
 async def test_error_for_an_invalid_host_name_states_the_cause() -> None:
-    with pytest.raises(HoldfastError, match="parts of 1 to 63 letters"):
+    with pytest.raises(HoldfastError, match="is not host:port"):
         await holdfast.connect("holdfast://" + "a" * 70 + ":8420", KEY, timeout=0.3)
 
 

@@ -8,10 +8,8 @@ import pytest
 
 import holdfast
 from holdfast_common.protocol.frames import Kind, Reason
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
-from holdfast_shard.machine import Control, build_entry
 from tests.sdk.moving import NEW, MovingService
-from tests.sdk.service import KEY, Leader, name_in
+from tests.sdk.service import KEY, name_in
 from tests.sdk.watching import until_shows
 from tests.support.polling import until
 from tests.support.steady_clock import steady_clocks
@@ -146,20 +144,6 @@ async def test_claim_that_the_group_cancels_is_sent_again(service, client):
     await until(lambda: service.count(1, Kind.CLAIM) > sent or claiming.done())
     assert not claiming.done()
     claiming.cancel()
-
-
-async def test_claim_that_has_waited_since_before_the_upgrade_does_not_keep_slots_from_moving(service):
-    leader = service.leaders[1] = Leader(1, service.leaders[1].clock_ms, COORDINATING_LEVEL)
-    async with holdfast.connect(service.url, KEY) as client:
-        claiming = await waiting(service, client.claim_any(prefix="jobs/"), 1, 2)
-        upgrade = build_entry(leader.term, leader.elapsed_ms, [], Control(level=HARDENED_LEVEL))
-        leader.machine.apply(leader.machine.applied_index + 1, leader.term, upgrade)
-        assert leader.machine.move_status().old_claims
-        service.elect(1)
-        await until(lambda: not leader.machine.move_status().old_claims)
-        service.move(A, NEW)
-        await client.offer(A)
-        assert (await soon(claiming)).name == A
 
 
 # Watches.

@@ -10,7 +10,6 @@ from holdfast_cli.commands.lock import run_under_lock
 from holdfast_cli.exits import CommandError
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, decode_batch, encode
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.messages import Msg, Refusal, decode_request
 
 from .wire import in_use
@@ -22,14 +21,10 @@ WORK = {
 }
 
 
-@pytest.fixture(params=[COORDINATING_LEVEL, HARDENED_LEVEL], autouse=True)
-async def level(request, client, other):
-    """Set the level that the client assumes for its groups."""
+@pytest.fixture(autouse=True)
+async def offer(client, other):
     await other.offer("{q}/1")
     await client.get("{q}/1")
-    for group in client._transport.core.all_groups():
-        group.level = request.param
-    return request.param
 
 
 @pytest.fixture(params=WORK)
@@ -41,11 +36,11 @@ async def comes_back(work, client):
     return await work(client).acquire(blocking=False)
 
 
-async def test_calling_done_records_the_work_and_releases_the_lock(client, other, wire, work, level):
+async def test_calling_done_records_the_work_and_releases_the_lock(client, other, wire, work):
     grant = await work(client).acquire()
     wire.batches.clear()
     await grant.done()
-    assert [len(batch) for batch in wire.batches] == ([1] if level == HARDENED_LEVEL else [1, 1])
+    assert [len(batch) for batch in wire.batches] == [1]
     assert await in_use(other) == []
     assert not await comes_back(work, other)
 

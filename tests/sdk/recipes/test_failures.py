@@ -107,7 +107,7 @@ async def test_closing_client_fails_waiting_acquire(
     assert await in_use(other) == []
 
 
-@pytest.mark.parametrize("level", [0, 3])
+@pytest.mark.parametrize("level", [3, 8])
 async def test_recipes_raise_version_mismatch_instead_of_sending_a_request_to_an_older_cluster(
     client: Client, wire: Wire, level: int
 ) -> None:
@@ -116,5 +116,5 @@ async def test_recipes_raise_version_mismatch_instead_of_sending_a_request_to_an
         use(client.once("a", every=1)), use(client.claim_any(prefix="a/")), client.try_any(["a"]), client.offer("a/1"),
         client.withdraw("a/1"), client.gate("a", 1), client.election("a").candidates(), return_exceptions=True,
     )  # fmt: skip
-    assert all(isinstance(error, holdfast.VersionMismatch) and "holdfast upgrade" in str(error) for error in errors)
+    assert all(isinstance(error, holdfast.VersionMismatch) and "upgrade the cluster" in str(error) for error in errors)
     assert wire.batches == []

@@ -11,7 +11,6 @@ from holdfast import Client
 from holdfast.core.lease import DRIFT
 from holdfast.fencing import TokenTooOld
 from holdfast.testing import Simulation
-from holdfast_common.protocol.frames import Mode
 from holdfast_common.protocol.limits import MARK_TTL_MS_MAX
 
 
@@ -57,12 +56,3 @@ async def test_gate_keeps_its_token_for_the_full_retention_time_even_if_the_grou
     await client.gate("printer", 1, keep=keep_s)
     [mark] = (await client.get("printer")).marks
     assert mark.remaining is None or mark.remaining / 1.004 >= keep_s
-
-
-async def test_tree_lock_refused_just_before_a_cluster_upgrade_still_raises_version_mismatch(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The client already knows the new level when the response from the old level arrives."""
-    monkeypatch.setattr("holdfast_shard.machine.handlers.acquire.TREE_SHARED", int(Mode.CACHE))
-    with pytest.raises(holdfast.VersionMismatch):
-        await client.try_lock("{t}/a", tree=True)
