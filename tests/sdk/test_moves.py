@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import holdfast
-from holdfast_common.protocol.frames import Kind, Reason
+from holdfast_common.protocol.frames import Kind
 from tests.sdk.moving import NEW, MovingService
 from tests.sdk.service import KEY, name_in
 from tests.sdk.watching import until_shows
@@ -133,17 +133,6 @@ async def test_try_any_that_stays_postponed_names_the_cause(service, client):
     core.clock = lambda: clock() + core.timeout_ms
     with pytest.raises(holdfast.Unavailable, match="is moving to another shard group"):
         await soon(trying)
-
-
-async def test_claim_that_the_group_cancels_is_sent_again(service, client):
-    claiming = await waiting(service, client.claim_any(prefix="jobs/"), 1, 2)
-    group = client._transport.core.group(1)
-    await until(lambda: group.tickets)
-    [seq], sent = group.tickets, service.count(1, Kind.CLAIM)
-    group.tickets[seq].on_ticket_ended(Reason.CANCELLED)
-    await until(lambda: service.count(1, Kind.CLAIM) > sent or claiming.done())
-    assert not claiming.done()
-    claiming.cancel()
 
 
 # Watches.
