@@ -97,10 +97,14 @@ class Rollout:
             self.await_log(f"replacing {name_of(number)}")
         assert self.stopping() == sorted(numbers)
         wait_until(self._has_budget_seen_evictions, "the disruption controller", PATIENCE_S)
+        self.remove(*numbers)
+        self.plane.await_scheduled(self.namespace, {"holdfast-node": 3})
+
+    def remove(self, *numbers: int) -> None:
+        """Delete these pods at once, as a kubelet does when their containers have stopped."""
         for number in numbers:
             path = f"/api/v1/namespaces/{self.namespace}/pods/{name_of(number)}?gracePeriodSeconds=0"
             self.plane.run("kubectl", "delete", "--raw", path)
-        self.plane.await_scheduled(self.namespace, {"holdfast-node": 3})
 
     def _has_budget_seen_evictions(self) -> bool:
         """Return whether a successor can appear without counting as evicted for two minutes."""

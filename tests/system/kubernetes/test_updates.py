@@ -73,14 +73,14 @@ def test_nodes_that_were_stopped_to_raise_the_level_all_start_with_the_new_image
     rollout.complete()
     rollout.run("kubectl", "scale", "statefulset", "holdfast-node", "--replicas=0")
     wait_until(lambda: len(rollout.stopping()) == 3, "the nodes to stop", PATIENCE_S)
-    rollout.run("kubectl", "delete", "pods", "--selector=app=holdfast-node", "--force")
+    rollout.remove(0, 1, 2)
 
     consent = "--set=image=next,node.settings.raise-level=true"
     rollout.run("helm", "upgrade", "holdfast", CHART, "--reuse-values", "--force-conflicts", consent)
     rollout.await_log("updating to revision")
     rollout.plane.await_scheduled(rollout.namespace, {"holdfast-node": 3})
     # Kubernetes may have created pods of the old revision before the updater acted.
-    rollout.run("kubectl", "delete", "pods", "--selector=app=holdfast-node", "--force", "--wait=false")
+    rollout.remove(0, 1, 2)
     wait_until(lambda: rollout.images() == ["next"] * 3, "the new pods", PATIENCE_S)
 
 
