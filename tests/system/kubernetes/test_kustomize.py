@@ -96,10 +96,11 @@ def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: Contro
         return {name: each["metadata"]["uid"] for name, each in found.items()}
 
     with closing(Pods(plane, "holdfast")) as pods:
-        pods.refresh()
+        forming = start_script(pods, released, tree / "infra" / "kubernetes" / "form.sh", tmp_path / "kept")
+        pods.await_secret("holdfast-join")
         for pod in (*NODES, ROUTER):
             pods.start(pod, released)
-        start_script(pods, released, tree / "infra" / "kubernetes" / "form.sh", tmp_path / "kept").finish()
+        forming.finish()
         pods.refresh()
         pods.await_ready(ROUTER)
         before, socket = identities(), pods.root / "holdfast-agent" / "socket"

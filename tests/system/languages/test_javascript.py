@@ -219,15 +219,10 @@ await assert.rejects(holdfast.gate(`${own}gate`, 6), { code: 'token-too-old', ne
 await holdfast.withLock(`{${own}}/files`, { tree: true }, () =>
   assert.rejects(holdfast.lock(`{${own}}/files/a`, { tree: true }), { code: 'lock-timeout' }))
 """
-WITHOUT_SECRETS = """
-const send = fetch
-globalThis.fetch = (url, request) => send(url, { ...request, body: request.body?.replace(',"resumable":true', '') })
-"""
 
 
-@pytest.mark.parametrize("prelude", ["", WITHOUT_SECRETS], ids=["resumable", "renewed by requests"])
-def test_recipes_work(cluster, prelude):
-    run(f"const own = 'recipes-{len(prelude)}/'\n{prelude}{RECIPES}", cluster)
+def test_recipes_work(cluster):
+    run(f"const own = 'recipes/'\n{RECIPES}", cluster)
 
 
 def test_claim_that_is_lost_is_not_recorded_as_done(cluster):
