@@ -1,10 +1,11 @@
 """``python -m tests.compatibility [PYTEST OPTIONS]``: run the examples in the last release's docs on today's code.
 
-The release's own tests extract and run them, unedited. ``-k`` selects some of them.
+The release's own tests extract and run them. ``-k`` selects some of them.
 """
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,6 +19,8 @@ from .tree import SetupError, build_tree, verify_tree
 EXAMPLE_TESTS = (
     "tests/system/integration/manual",
     "--ignore=tests/system/integration/manual/test_by_hand.py",  # It runs no example, and imports a private name.
+    # That page is for contributors, and its commands run the release's simulator.
+    "--deselect=tests/system/integration/manual/test_readme.py::test_commands_on_testing_page_exist",
     "tests/system/integration/commands/test_pipelines.py::test_ci_job_of_the_guide_deploys_under_the_lock",
     "tests/system/integration/commands/test_tenant_apply.py::test_example_in_the_manual_runs_as_written",
     "tests/system/integration/commands/test_tenant_apply.py::test_own_plan_of_the_manual_sets_its_tenants_and_follows_edits",
@@ -35,6 +38,8 @@ EXAMPLE_TESTS = (
     "tests/system/languages/test_go.py::test_semaphore_in_the_readme_runs",
     "tests/system/languages/test_java.py::test_semaphore_in_the_readme_runs",
 )
+CURRENT_HELPERS = ("tests/sdk/world.py",)
+"""The release's versions of these files import private names that have changed, so the checkout's replace them."""
 
 
 def run(options: list[str]) -> int:
@@ -44,6 +49,8 @@ def run(options: list[str]) -> int:
         tree.chmod(0o755)  # PostgreSQL runs as another user
         build_tree(ROOT, RELEASE_0_11, tree)
         verify_tree(ROOT, tree)
+        for helper in CURRENT_HELPERS:
+            shutil.copy(ROOT / helper, tree / helper)
         # As the changelog says, a traceback now shows an error under its public name.
         page = tree / "docs/reference/sdk.md"
         page.write_text(page.read_text().replace("\nholdfast.protocol.errors.", "\nholdfast."))

@@ -16,16 +16,9 @@ from pathlib import Path
 
 from tests.support.optional import require
 
-FIRST_RELEASE = "f5f1ff9"
-LEVEL_2 = "e762c5a"
-"""The last commit whose newest level is 2."""
-RELEASE_0_4 = "b232105"
 RELEASE_0_5 = "c3ce5846"
-RELEASE_0_6 = "30d01f5b"
-RELEASE_0_7 = "2fac2e1c"
 RELEASE_0_8 = "825c0a0c"
-RELEASE_0_9 = "52c6bcf7"
-RELEASE_0_10 = "7d55e7f1"
+"""The newest release that does not support the serving level."""
 RELEASE_0_11 = "c210ca5d"
 """The last release. Only its programs and servers must work beside the current code."""
 ROOT = Path(__file__).parents[3]

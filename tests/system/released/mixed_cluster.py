@@ -1,4 +1,4 @@
-"""Fixtures for a cluster whose servers can each run a different release."""
+"""A cluster whose servers can each run a different release."""
 
 from __future__ import annotations
 
@@ -8,11 +8,8 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
@@ -22,23 +19,9 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_addresses, free_ports
 
 from ..integration.running import HOLDFAST, holdfast
-from .checkout import FIRST_RELEASE, LEVEL_2, check_out, environment_of
+from .checkout import environment_of
 
 WORKER = Path(__file__).with_name("worker.py")
-
-
-@dataclass(frozen=True)
-class Release:
-    environment: dict[str, str]
-    """In which commands are those of the release."""
-    level: int
-    """Of the clusters that it forms."""
-
-
-@pytest.fixture(scope="module", params=[(FIRST_RELEASE, 1), (LEVEL_2, 2)])
-def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    revision, level = request.param
-    return Release(environment_of(check_out(revision, tmp_path_factory.mktemp(revision))), level)
 
 
 class Servers:
@@ -205,10 +188,3 @@ class Agent(AgentProcess):
         is_ready = super().is_ready()
         assert '"level": "error"' not in self.said(), self.said()
         return is_ready
-
-
-@pytest.fixture
-def servers(tmp_path: Path, earlier: Release) -> Iterator[Servers]:
-    servers = Servers(tmp_path, earlier.environment)
-    yield servers
-    servers.close()
