@@ -18,6 +18,9 @@ from typing import get_overloads
 from sphinx.application import Sphinx
 from sphinx.pycode import ModuleAnalyzer
 
+import holdfast
+from holdfast_common.protocol import errors, frames, process_info
+
 project = html_title = "Holdfast"
 root_doc = "README"
 include_patterns = [
@@ -88,7 +91,16 @@ def show_real_signature(app: Sphinx, function: object, is_bound: bool) -> None:
         analyzer.overloads.pop(function.__qualname__, None)
 
 
+def restore_modules() -> None:
+    """Undo the renaming of modules for pickles, because autodoc reads attributes' docstrings from a class's module."""
+    for module in (errors, frames, process_info):
+        for value in vars(module).values():
+            if isinstance(value, type) and value.__module__ == holdfast.__name__:
+                value.__module__ = module.__name__
+
+
 def setup(app: Sphinx) -> None:
+    restore_modules()
     app.connect("autodoc-before-process-signature", show_real_signature)
     app.connect("source-read", add_navigation)
     app.connect("build-finished", add_start_page)
