@@ -70,7 +70,7 @@ class OwnLock(HeldLock):
         hold.set_listener(self)
         hold.options, hold.metadata = request.options, request.options.metadata if request.options is not None else b""
         hold.process = process.process_info
-        process.add_held(self)
+        process.add_held(self, self.id)
         self.upstream.grant_count += 1
         self.upstream.local_grant_count += 1
         self.last_heartbeat_ms = self.reply.arrived_ms
@@ -104,7 +104,7 @@ class OwnLock(HeldLock):
         process.note_grant(self.hold)
         self.upstream.idle_locks.confirm_with_group(self.hold)
         self.upstream.grant_count += 1
-        process.add_held(self)
+        process.add_held(self, self.id)
         self.upstream.count_operation()
         if self.hold.in_doubt:
             self.query_lease(self.reply)
