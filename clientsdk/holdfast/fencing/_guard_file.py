@@ -148,11 +148,13 @@ class Admission:
         try:
             self._lock_first_free_file(token)
             newest_token = self.check(token)
-            if len(self._lock_files) > 1:
+            # Only a shared lock of the guard file means that another caller may have a draft, or be a sharer.
+            is_shared = len(self._lock_files) > 1
+            if is_shared:
                 os.close(os.open(self.file.parent, os.O_RDONLY))  # makes an NFS client check its cached names
             self._delete_temp_files(revoke=token > newest_token)
             self._record_token(token, newest_token)
-            if len(self._lock_files) > 1 and Path(f"{self.file}.use").exists():
+            if is_shared and Path(f"{self.file}.use").exists():
                 self._check_sharers(token)
         except BaseException:
             self.leave()
