@@ -108,6 +108,8 @@ def _normalize_host(host: str) -> str | None:
     with contextlib.suppress(ValueError):
         if bare.isascii() and ipaddress.ip_address(bare):  # ipaddress allows any characters in an IPv6 zone.
             return bare
+    if not set(bare.lower()).isdisjoint("ßς\u200c\u200d"):  # Python's IDNA 2003 maps these to another owner's name.
+        return None
     try:
         name = bare.encode("idna").decode().lower()
     except UnicodeError:

@@ -52,6 +52,12 @@ def test_typed_host_is_normalized(text: str, host: str) -> None:
     assert parse_host(text) == host
 
 
+@pytest.mark.parametrize("text", ["straße.example", "STRAẞE.example", "a\u200db.example"], ids=ascii)
+def test_host_that_idna_would_turn_into_another_name_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="must be one host name"):
+        parse_host(text)
+
+
 @pytest.mark.parametrize(
     "text",
     [
