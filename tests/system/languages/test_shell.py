@@ -115,6 +115,25 @@ holdfast_lock variables-{shell} -- sh -c 'echo "$secret/$token/$name/${{id-unset
 
 
 @needs("curl")
+def test_router_address_that_contains_a_status_code_is_not_taken_for_a_refusal(cluster, tmp_path):
+    # This curl reports another address than the one that it has used, and never connects to that address.
+    (tmp_path / "curl").write_text(f"""#!/bin/sh
+for word; do
+  shift
+  case $word in
+    --resolve | '*:'*) ;;
+    *remote_ip*) set -- "$@" '\\nstatus: %{{http_code}}\\naddress: 443:2001:db8:403::1\\n' ;;
+    *) set -- "$@" "$word" ;;
+  esac
+done
+exec {shutil.which("curl")} "$@"
+""")
+    (tmp_path / "curl").chmod(0o755)
+    done = run(cluster, "sh", f"PATH={tmp_path}:$PATH; holdfast_lock address --ttl 4 -- sleep 5")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@needs("curl")
 def test_secrets_are_not_among_the_arguments_of_curl(cluster, tmp_path):
     (tmp_path / "curl").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/arguments\nexec {shutil.which("curl")} "$@"\n')
     (tmp_path / "curl").chmod(0o755)
