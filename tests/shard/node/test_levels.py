@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import time
 from pathlib import Path
 
@@ -52,7 +53,7 @@ def write_old_cluster(root: Path, nodes: int, level: int) -> Formation:
 
 
 def files_in(directory: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in directory.rglob("*")}
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 async def await_serving_level(node: NodeProcess, formation: Formation) -> None:
@@ -76,6 +77,17 @@ def test_node_at_an_old_level_exits_unchanged_without_consent(tmp_path: Path, le
         assert words in done.stderr
 
 
+def test_service_with_several_processes_at_an_old_level_exits_unchanged_without_consent(tmp_path: Path) -> None:
+    write_old_cluster(tmp_path, 3, SERVING_LEVEL - 1)
+    data = tmp_path / "node-1"
+    (tmp_path / "node-2").rename(data / "process-2")
+    before = files_in(data)
+    done = run("node", "--data", str(data), "--processes", "2")
+    created = {path: content for path, content in files_in(data).items() if before.get(path) != content}
+    assert (done.returncode, set(created.values())) == (3, {b""}), "only lock files are new"
+    assert f"process-2 is at level {SERVING_LEVEL - 1}" in done.stderr
+
+
 async def test_node_follows_without_consent_only_once_a_majority_has_raised_the_level(tmp_path: Path) -> None:
     formation = write_old_cluster(tmp_path, 3, OLDEST)
     async with contextlib.AsyncExitStack() as stack:
@@ -92,6 +104,8 @@ async def test_node_follows_without_consent_only_once_a_majority_has_raised_the_
         await await_serving_level(first, formation)
         await await_serving_level(start(3), formation)
     assert read_formation(tmp_path / "node-3" / FORMATION_FILE).requires == SERVING_LEVEL
+    lines = map(json.loads, (tmp_path / "node-3.log").read_text().splitlines())
+    assert [line["level"] for line in lines if line.get("cluster_level") == SERVING_LEVEL] == ["info", "info"]
     assert NodeProcess(tmp_path / "node-1").stop() == 0, "the consent is needed only once"
 
 

@@ -40,7 +40,7 @@ async def refuse_old_level(disk: Disk, seeds: Sequence[str], tls: Certificates |
             "copy every data directory, install this release everywhere, and start each node once with --raise-level, "
             "or with raise-level = true in its settings (docs/operations/upgrading.md#from-a-level-below-9)"
         )
-    log.info("the other nodes have raised the level, and this node follows", extra={"level": SERVING_LEVEL})
+    log.info("the other nodes have raised the level, and this node follows", extra={"cluster_level": SERVING_LEVEL})
 
 
 async def _has_risen(formation: Formation, address: str, tls: Certificates | None) -> bool:
