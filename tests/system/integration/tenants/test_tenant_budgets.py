@@ -88,7 +88,7 @@ async def test_withdrawals_without_a_token_count_against_the_rate(
 
 
 @pytest.mark.long
-async def test_withdrawals_from_sdk_version_0_4_are_delayed(
+async def test_withdrawals_that_claim_priority_are_delayed(
     service: LocalCluster, flooder: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call, "REFUSABLE", 0)
