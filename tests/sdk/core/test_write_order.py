@@ -98,11 +98,11 @@ def test_priority_operations_do_not_overtake_an_abandoned_offer(world: World, pe
     lose_requests(peer)
     world.pass_time(5100)
     assert offer.done()
-    write(peer, Kind.WITHDRAW, token=lock.hold.token)
+    write(peer, Kind.FINISH, token=lock.hold.token)
     lock.release()
     other.release()
     world.pass_time(4000)
-    expected = [(Kind.RELEASE, OTHER), (Kind.MARK, NAME), (Kind.WITHDRAW, NAME), (Kind.RELEASE, NAME)]
+    expected = [(Kind.RELEASE, OTHER), (Kind.MARK, NAME), (Kind.FINISH, NAME), (Kind.RELEASE, NAME)]
     assert [(kind, name) for _, kind, name in world.log] == expected
 
 
@@ -141,11 +141,10 @@ def test_concurrent_writes_to_one_name_share_batches(world: World, peer: Peer) -
     assert (len(world.copies), value_of(peer)) == (2, b"1499")
 
 
-def test_withdrawing_an_offer_without_a_token_is_marked_as_safe_to_refuse(world: World, peer: Peer) -> None:
+def test_withdrawing_an_offer_is_marked_as_safe_to_refuse(world: World, peer: Peer) -> None:
     write(peer, Kind.WITHDRAW)
-    write(peer, Kind.WITHDRAW, OTHER, token=7)
     world.flush()
-    assert peer.sent[0].leases == [REFUSABLE, 0]
+    assert peer.sent[0].leases == [REFUSABLE]
 
 
 def test_keepalives_are_sent_even_when_delayed_batches_fill_the_send_window(world: World, peer: Peer) -> None:
