@@ -43,7 +43,7 @@ REPICKLE = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.s
 def kinds(root: type[HoldfastError] = HoldfastError) -> Iterator[type[HoldfastError]]:
     yield root
     for kind in root.__subclasses__():
-        if kind.__module__.startswith("holdfast"):
+        if kind.__module__.partition(".")[0] in ("holdfast", "holdfast_common"):
             yield from kinds(kind)
 
 

@@ -461,8 +461,6 @@ async def test_advertised_address_is_announced_without_resolving_it(two: Cluster
     ("arguments", "hint"),
     [
         (["--listen", "0.0.0.0:7001"], "HOST:PORT"),
-        (["--listen", "0:7001"], "HOST:PORT"),
-        (["--listen", ":::7001"], "HOST:PORT"),
         (["--listen", "[::]:7001"], "HOST:PORT"),
         (["--listen", "0.0.0.0:7001", "--advertise", "0.0.0.0:7001"], "got the wildcard"),
         (["--listen", "127.0.0.1:7001", "--advertise", "[::]:7001"], "got the wildcard"),
@@ -473,6 +471,12 @@ async def test_advertised_address_is_announced_without_resolving_it(two: Cluster
 def test_unreachable_advertised_address_is_rejected(arguments: list[str], hint: str, tmp_path: Path) -> None:
     refused = run("node", "--data", str(tmp_path / "missing"), *arguments)
     assert (refused.returncode, hint in refused.stderr, "--advertise" in refused.stderr) == (2, True, True)
+
+
+@pytest.mark.parametrize("address", ["0:7001", ":::7001"])
+def test_wildcard_in_an_irregular_form_is_rejected(address: str, tmp_path: Path) -> None:
+    refused = run("node", "--data", str(tmp_path / "missing"), "--listen", address)
+    assert (refused.returncode, "--listen" in refused.stderr, "HOST:PORT" in refused.stderr) == (2, True, True)
 
 
 def test_forming_a_cluster_rejects_a_wildcard_node_address(tmp_path: Path) -> None:
