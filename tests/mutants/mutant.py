@@ -92,6 +92,8 @@ class Mutant:
     caught_by: tuple[Catcher, ...]
     removes_guard: bool = False
     """Whether it removes a guard without which a change of the cluster or a restore can lose an entry or a lock."""
+    undoes_default: bool = False
+    """Whether it undoes a safe default, so that a program that sets no option gets a wrong result, a loss or a leak."""
 
 
 def patch(owner: Any, name: str, replacement: Any) -> Apply:

@@ -77,11 +77,12 @@ def proves_a_checker(each: Mutant) -> bool:
 
 def test_every_mutant_has_a_reason_to_be_kept() -> None:
     defects = {row.name for row in ROWS}
-    counts = Counter(each.breaks for each in MUTANTS)
+    counts = Counter(each.breaks for each in MUTANTS if not each.undoes_default)
     unneeded = [
         each.name
         for each in MUTANTS
-        if not (proves_a_checker(each) or each.breaks in defects or each.removes_guard or counts[each.breaks] == 1)
+        if not (proves_a_checker(each) or each.breaks in defects or each.removes_guard or each.undoes_default)
+        and counts[each.breaks] > 1
     ]
     assert not unneeded, "delete these mutants and keep their tests (see tests/mutants/README.md)"
 
