@@ -33,7 +33,7 @@ from holdfast_common.protocol.limits import DELEGATED_TTL_MS_MAX, TTL_MS_MIN
 
 from .key_client import Reply, Upstream
 from .locks import NULL_OUTLET, HeldLock, ProcessLocks, retry_limit_ms
-from .saved import SavedAdoptedLock, SavedRelease
+from .saved import SavedAdoptedLock, SavedRelease, load_max_hold, save_max_hold
 
 
 class Adoption(enum.Enum):
@@ -64,6 +64,7 @@ class AdoptedLock(HeldLock):
             process, upstream, claimed.name, claimed.max_hold_ms, claimed.renews and not claimed.is_released
         )
         self.token = claimed.token
+        self.adopted_ms = upstream.core.clock()
         self._claimed = claimed
         self._ttl_ms = claimed.ttl_ms
         self.is_released = claimed.is_released
@@ -228,14 +229,15 @@ class AdoptedLock(HeldLock):
     # Saving and resuming across a reload.
 
     def save(self, key: int | None, acquire_id: int | None) -> SavedAdoptedLock:
+        claimed = replace(self.as_claimed(), max_hold_ms=save_max_hold(self.max_hold_ms))
         return SavedAdoptedLock(
-            self.as_claimed(), self.last_heartbeat_ms, self.reported_until_ms, self._until_ms, self._sent_ms, key,
-            acquire_id,
-        )  # fmt: skip
+            claimed, self.last_heartbeat_ms, self.reported_until_ms, self._until_ms, self._sent_ms, key, acquire_id
+        )
 
     @staticmethod
     def resume(process: ProcessLocks, upstream: Upstream, saved: SavedAdoptedLock) -> AdoptedLock:
-        lock = AdoptedLock(process, upstream, saved.claimed)
+        claimed = replace(saved.claimed, max_hold_ms=load_max_hold(saved.claimed.max_hold_ms))
+        lock = AdoptedLock(process, upstream, claimed)
         lock.last_heartbeat_ms, lock.reported_until_ms = saved.alive_ms, saved.told_ms
         lock._until_ms, lock._sent_ms = saved.until_ms, saved.asked_ms
         if saved.asked_ms:

@@ -16,7 +16,7 @@ from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
 from holdfast.core.trace import TraceContext
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Unavailable
-from holdfast_common.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, AgentMsg, Granted, Held
+from holdfast_common.protocol.agent import IDLE_LOCKS, AgentMsg, Granted, Held
 from holdfast_common.protocol.frames import Kind, Options, encode
 from holdfast_common.protocol.messages import Msg, Welcome
 
@@ -40,8 +40,8 @@ class Outlet(Protocol):
 class Settings:
     idle_locks: int = IDLE_LOCKS
     """The maximum number of idle locks kept per API key. 0 disables delegation."""
-    max_hold_ms: int = MAX_HOLD_MS_DEFAULT
-    """The longest time for which a lock is renewed without a sign of life from its process."""
+    max_hold_ms: int = 0
+    """The longest time for which a lock is renewed without a sign of life from its process, or 0 for no limit."""
 
 
 DEFAULTS: Final = Settings()

@@ -23,7 +23,7 @@ from .idle import FULL_TTL_FRACTION
 from .key_client import Outlet, Reply, Upstream
 from .locks import NULL_OUTLET, HeldLock, ProcessLocks
 from .quiet import QuietGrants
-from .saved import SavedOwnLock, SavedReply
+from .saved import SavedOwnLock, SavedReply, load_max_hold, save_max_hold
 
 
 class OwnLock(HeldLock):
@@ -308,7 +308,7 @@ class OwnLock(HeldLock):
             reply = SavedReply(outlets.index(self.reply.outlet), self.reply.request_id, self.reply.arrived_ms)
         return SavedOwnLock(
             self.id,
-            self.max_hold_ms,
+            save_max_hold(self.max_hold_ms),
             self.renews,
             self.last_heartbeat_ms,
             self.reported_until_ms,
@@ -321,7 +321,8 @@ class OwnLock(HeldLock):
     def resume(process: ProcessLocks, upstream: Upstream, saved: SavedOwnLock, outlets: list[Outlet]) -> OwnLock:
         """Rebuild a held, lost or awaited lock from the state that was saved before a reload."""
         hold, saved_reply = saved.hold, saved.reply
-        request = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, saved.max_hold_ms, hold.options, saved.renews)
+        max_hold_ms = load_max_hold(saved.max_hold_ms)
+        request = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, max_hold_ms, hold.options, saved.renews)
         reply = Reply(NULL_OUTLET, 0, upstream)
         if saved_reply is not None:
             reply.outlet, reply.request_id, reply.arrived_ms = (

@@ -101,14 +101,6 @@ def test_agent_in_container_detects_exit_of_outside_process(service: LocalCluste
 
 
 @pytest.mark.long
-def test_stopped_process_keeps_its_lock(agent: RunningAgent, name: str) -> None:
-    client = agent.client()
-    with holder(agent, name, ttl_ms=400) as process:
-        process.send_signal(signal.SIGSTOP)
-        with pytest.raises(LockTimeout):
-            client.acquire(name, wait_ms=1_600)
-
-
 def test_closing_socket_does_not_release_lock(agent: RunningAgent, name: str) -> None:
     client, other = agent.client(), agent.client()
     token, _ = client.acquire(name, ttl_ms=4_000)

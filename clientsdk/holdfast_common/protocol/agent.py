@@ -20,9 +20,6 @@ Struct = msgspec.Struct
 
 CLAIMS_MAX: Final = 1_000
 """The most holds in one CLAIM. A process with more holds sends several messages."""
-MAX_HOLD_MS_DEFAULT: Final = 24 * 3600 * 1000
-"""How long, by default, the agent keeps renewing a lock after the process's last sign that it is still using the
-lock."""
 MAX_HOLD_MS_MAX: Final = 365 * 24 * 3600 * 1000
 SHARED_RETRY_MS: Final = 120_000
 """The least time for which the end of a hold is retried if another process may have extended its lease."""
@@ -81,7 +78,7 @@ class Acquire(Struct, array_like=True, gc=False):
     wait_ms: int
     """The time to wait for the lock, or 0 to try once."""
     max_hold_ms: int = 0
-    """How long the agent renews the lock without a sign of life from the process, or 0 for ``MAX_HOLD_MS_DEFAULT``."""
+    """How long the agent renews the lock without a sign of life from the process, or 0 for no limit of its own."""
     options: Options | None = None
     renews: bool = True
     """Whether the agent renews the lease automatically. If false, only a LOOK with ``renew`` does."""
@@ -192,7 +189,7 @@ class Claim(Struct, array_like=True, gc=False):
     holds: list[ClaimedHold]
     """The holds, at most ``CLAIMS_MAX``."""
     passive: bool = False
-    """Whether a timer sent this message rather than the application. If so, the message is not a sign of life."""
+    """Whether a timer sent this message rather than the application. If so, it does not restart ``max_hold_ms``."""
     partial: bool = False
     """Whether the agent may respond before the service has confirmed every hold."""
 

@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from holdfast_common.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
+from holdfast_common.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_MAX
 from holdfast_common.protocol.limits import (
     CONNECTIONS_MAX,
     CONNECTIONS_PER_ADDRESS_MAX,
@@ -478,8 +478,9 @@ SETTINGS: Final = (
         toml_type=int, default=IDLE_LOCKS,
     ),
     Setting(
-        "max-hold", (AGENT,), "seconds for which a suspended process keeps its locks", "SECONDS",
-        parse=_seconds_parser(0, MAX_HOLD_MS_MAX / 1000), toml_type=float, default=MAX_HOLD_MS_DEFAULT // 1000,
+        "max-hold", (AGENT,), "stop renewing a lock that its program has not checked or renewed for this long",
+        "SECONDS",
+        parse=_seconds_parser(0, MAX_HOLD_MS_MAX / 1000), toml_type=float,
     ),
     _file_setting("tls-cert", (AGENT,), "TLS certificate chain for /metrics (PEM)"),
     _file_setting("tls-key", (AGENT,), "private key for --tls-cert (PEM)"),

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from math import ceil
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -138,7 +139,8 @@ def _start(values: Mapping[str, Any], load_config: Callable[[], Configuration]) 
         raise CommandError(Exit.CONFIG, str(error)) from None
     make_server = partial(
         AgentServer, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
-        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust_store, listener.is_taken_over,
+        Settings(values["idle_locks"], ceil((values["max_hold"] or 0) * 1000)), trust_store,
+        listener.is_taken_over,
     )  # fmt: skip
     _run_event_loop(_serve(make_server, listener, saved_state, values, load_config))
 

@@ -75,6 +75,9 @@ spec:
           mountPath: /tls
         - name: socket
           mountPath: /run/holdfast
+        - name: cgroups
+          mountPath: /host/cgroup
+          readOnly: true
       volumes:
       - name: settings
         configMap:
@@ -86,3 +89,7 @@ spec:
         hostPath:
           path: /run/holdfast
           type: DirectoryOrCreate
+      - name: cgroups
+        hostPath:
+          path: /sys/fs/cgroup
+          type: Directory

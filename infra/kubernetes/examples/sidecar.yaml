@@ -10,7 +10,7 @@ spec:
     metadata:
       labels: {app: shop}
     spec:
-      shareProcessNamespace: true # so that the agent detects when processes exit
+      shareProcessNamespace: true # so that the agent detects when processes exit or stop
       securityContext:
         runAsNonRoot: true
         runAsUser: 8420 # any user other than root

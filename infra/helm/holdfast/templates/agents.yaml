@@ -14,7 +14,7 @@ spec:
       {{- include "holdfast.podMetadata" (list . "agent") | nindent 6 }}
     spec:
       {{- include "holdfast.pod" (list . $values) | nindent 6 }}
-      hostPID: true # to detect when processes in other pods exit, even before Linux 6.5
+      hostPID: true # to detect when processes in other pods stop, and before Linux 6.5 when they exit
       priorityClassName: system-node-critical
       securityContext:
         runAsUser: 0 # the owner of the directory on the host
@@ -37,6 +37,7 @@ spec:
             - {name: settings, mountPath: /etc/holdfast}
             - {name: authority, mountPath: /tls}
             - {name: socket, mountPath: /run/holdfast}
+            - {name: cgroups, mountPath: /host/cgroup, readOnly: true} # to detect that a pod is frozen
             {{- include "holdfast.items" $values.volumeMounts | indent 12 }}
       volumes:
         - name: settings
@@ -44,6 +45,8 @@ spec:
         {{- include "holdfast.authorityVolume" . | nindent 8 }}
         - name: socket
           hostPath: {path: /run/{{ include "holdfast.name" . }}, type: DirectoryOrCreate}
+        - name: cgroups
+          hostPath: {path: /sys/fs/cgroup, type: Directory}
         {{- include "holdfast.items" $values.volumes | indent 8 }}
 ---
 # Some clusters, such as GKE, admit this priority class outside kube-system only in a namespace with a quota for it.
