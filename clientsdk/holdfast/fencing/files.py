@@ -327,7 +327,7 @@ def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) 
 def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAIT_S) -> Callable[[str, int], Guard]:
     """Create guards that store the tokens of arbitrary resources in a directory, for :mod:`holdfast.fencing.web`::
 
-        app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"))
+        app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"), resource=order_of)
 
     Args:
         directory: The directory for the token files, which is created if necessary.

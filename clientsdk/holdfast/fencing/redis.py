@@ -290,7 +290,7 @@ def guards(
 ) -> Callable[[str, int], AbstractContextManager[None] | AbstractAsyncContextManager[None]]:
     """Create guards that store tokens in Redis, for :mod:`holdfast.fencing.web`::
 
-        app = FencedASGI(app, redis.guards(store))
+        app = FencedASGI(app, redis.guards(store), resource=order_of)
 
     The guards reject old tokens when a request starts, but do not exclude other requests while it runs.
 

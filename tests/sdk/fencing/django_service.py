@@ -29,5 +29,5 @@ def document(request: HttpRequest) -> HttpResponse:
 
 urlpatterns = [path("document", document)]
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
-wsgi = FencedWSGI(get_wsgi_application(), files.guards_in("fences"))
-asgi = FencedASGI(get_asgi_application(), files.guards_in("fences"))
+wsgi = FencedWSGI(get_wsgi_application(), files.guards_in("fences"), lambda environ: "document")
+asgi = FencedASGI(get_asgi_application(), files.guards_in("fences"), lambda scope: "document")

@@ -23,7 +23,7 @@ from holdfast.testing import fresh_tenant, local_cluster
 from tests.sdk.fencing.pauses import RUNS
 from tests.sdk.fencing.postgresql_libraries import LIBRARIES
 from tests.sdk.fencing.s3_server import minio_server, needs_minio
-from tests.sdk.fencing.web_apps import flask_app, starlette_app
+from tests.sdk.fencing.web_apps import flask_app, path_of, starlette_app
 from tests.support.postgresql_server import PostgreSQLServer, Session, needs_postgresql
 from tests.support.redis_server import RedisServer, needs_redis
 
@@ -64,8 +64,8 @@ def places(fenced: bool, runs: int, postgresql_server: PostgreSQLServer, tmp_pat
             session(f"CREATE DATABASE {database}")
         with closing(Session(places[library])) as session:
             session("CREATE TABLE totals AS SELECT 0::bigint AS value")
-    wsgi = FencedWSGI(flask_app(), files.guards_in(tmp_path / "wsgi")) if fenced else flask_app()
-    asgi = FencedASGI(starlette_app(), files.guards_in(tmp_path / "asgi")) if fenced else starlette_app()
+    wsgi = FencedWSGI(flask_app(), files.guards_in(tmp_path / "wsgi"), path_of) if fenced else flask_app()
+    asgi = FencedASGI(starlette_app(), files.guards_in(tmp_path / "asgi"), path_of) if fenced else starlette_app()
     with ExitStack() as stack:
         redis = RedisServer(tmp_path)
         stack.callback(redis.kill)

@@ -20,6 +20,7 @@ from holdfast.fencing import TokenTooOld, files
 from holdfast.fencing.redis import execute
 from holdfast.fencing.web import FencedASGI, FencedWSGI
 from tests.sdk.fencing.redis_store import server, store
+from tests.sdk.fencing.web_apps import path_of
 from tests.support.polling import wait_until
 from tests.support.redis_server import needs_redis
 
@@ -67,7 +68,7 @@ def is_free(path, token):
 
 def wsgi_put(app, guard, token):
     environ = {"REQUEST_METHOD": "PUT", "HTTP_HOLDFAST_TOKEN": str(token), "wsgi.input": io.BytesIO()}
-    return FencedWSGI(app, lambda *_: guard)(environ, lambda *_: None)
+    return FencedWSGI(app, lambda *_: guard, path_of)(environ, lambda *_: None)
 
 
 class FileProgram:
@@ -259,7 +260,7 @@ async def test_asgi_response_shares_only_its_own_block_of_a_shared_guard(path):
     guard, messages = files.guard(path, 1), asyncio.Queue()
     messages.put_nowait({"type": "http.request"})
     scope = {"type": "http", "method": "PUT", "path": "/", "headers": [(b"holdfast-token", b"1")]}
-    await FencedASGI(app, lambda *_: guard)(scope, messages.get, messages.put)
+    await FencedASGI(app, lambda *_: guard, path_of)(scope, messages.get, messages.put)
 
 
 @pytest.mark.parametrize("change", [partial(files.write, data="late"), files.remove], ids=["write", "remove"])

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import redis
-import werkzeug.test
 
+from holdfast import InvalidArgument
 from holdfast.fencing import TokenTooOld, files
 from holdfast.fencing import redis as redis_fencing
 from holdfast.fencing.web import FencedASGI, FencedWSGI
 from tests.sdk.fencing.pauses import wrong_totals
-from tests.sdk.fencing.web_apps import Total, flask_app, starlette_app
+from tests.sdk.fencing.web_apps import Total, flask_app, path_of, starlette_app
 from tests.support.redis_server import RedisServer, needs_redis
 
 
@@ -30,7 +30,9 @@ def runner() -> Iterator[asyncio.Runner]:
 def total(request: pytest.FixtureRequest, tmp_path: Path, runner: asyncio.Runner) -> Total:
     guards = files.guards_in(tmp_path / "fences")
     wsgi = request.param == "WSGI"
-    return Total(FencedWSGI(flask_app(), guards) if wsgi else FencedASGI(starlette_app(), guards), runner)
+    return Total(
+        FencedWSGI(flask_app(), guards, path_of) if wsgi else FencedASGI(starlette_app(), guards, path_of), runner
+    )
 
 
 def test_paused_holder_corrupts_only_unfenced_data(total: Total) -> None:
@@ -56,19 +58,24 @@ def test_write_requires_token_and_read_does_not(total: Total) -> None:
     assert total.ask("GET").text == "0"
 
 
-def test_tokens_are_tracked_per_path(total: Total) -> None:
+def test_tokens_are_tracked_per_resource(total: Total) -> None:
     assert total.ask("PUT", "/cart/1", 5).status_code == 200
     assert total.ask("PUT", "/cart/2", 4).status_code == 200
     late = total.ask("PUT", "/cart/1", 4)
     assert (late.status_code, "for '/cart/1', which has seen 5" in late.json()["detail"]) == (409, True)
 
 
-def test_wsgi_and_asgi_map_path_to_same_resource(tmp_path: Path, runner: asyncio.Runner) -> None:
+@pytest.mark.parametrize("arguments", [(), (None,), ("orders",)], ids=["missing", "None", "string"])
+@pytest.mark.parametrize(("middleware", "app"), [(FencedWSGI, flask_app), (FencedASGI, starlette_app)])
+def test_resource_is_required_and_the_suggested_one_fences_nested_paths(middleware, app, arguments, tmp_path, runner):
     guards = files.guards_in(tmp_path)
-    assert Total(FencedASGI(starlette_app(), guards), runner).ask("PUT", "/Köln", 5).status_code == 200
-    client = werkzeug.test.Client(FencedWSGI(flask_app(), guards))
-    late = client.put("/Köln", headers={"Holdfast-Token": "4"})
-    assert (late.status_code, "for '/Köln', which has seen 5" in late.json["detail"]) == (409, True)
+    with pytest.raises(InvalidArgument, match="resource must be a function") as raised:
+        middleware(app(), guards, *arguments)
+    suggested = eval(str(raised.value).partition("write resource=")[2])
+    total = Total(middleware(app(), guards, resource=suggested), runner)
+    assert total.ask("GET", "/orders/7", 5).status_code == 200
+    assert total.ask("PUT", "/orders/7/items", 4).status_code == 409
+    assert total.ask("PUT", "/orders/8/items", 4).status_code == 200
 
 
 def test_custom_resource_function_is_used(tmp_path: Path, runner: asyncio.Runner) -> None:
@@ -92,7 +99,7 @@ def test_success_response_is_sent_only_after_guard_exits(runner: asyncio.Runner)
         yield
         raise TokenTooOld(resource, token, token + 1)
 
-    assert Total(FencedWSGI(flask_app(), guards), runner).ask("PUT", token=5).status_code == 409
+    assert Total(FencedWSGI(flask_app(), guards, path_of), runner).ask("PUT", token=5).status_code == 409
 
 
 @needs_redis
@@ -100,7 +107,7 @@ def test_redis_guards_reject_late_requests(tmp_path: Path, runner: asyncio.Runne
     server = RedisServer(tmp_path)
     try:
         with redis.Redis.from_url(server.url) as store:
-            total = Total(FencedWSGI(flask_app(), redis_fencing.guards(store)), runner)
+            total = Total(FencedWSGI(flask_app(), redis_fencing.guards(store), path_of), runner)
             assert [total.ask("PUT", token=token).status_code for token in (5, 5, 4, 6)] == [200, 200, 409, 200]
     finally:
         server.kill()
@@ -115,5 +122,5 @@ async def test_asgi_scopes_other_than_http_are_passed_through(tmp_path: Path) ->
     async def nothing(*arguments: Any) -> Any:
         raise AssertionError
 
-    await FencedASGI(app, files.guards_in(tmp_path))({"type": "lifespan"}, nothing, nothing)
+    await FencedASGI(app, files.guards_in(tmp_path), path_of)({"type": "lifespan"}, nothing, nothing)
     assert seen == ["lifespan"]

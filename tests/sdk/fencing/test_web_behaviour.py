@@ -26,6 +26,7 @@ from starlette.routing import Route
 import holdfast
 from holdfast.fencing import TokenTooOld, _asgi, _wsgi, files
 from holdfast.fencing.web import FencedASGI, FencedWSGI
+from tests.sdk.fencing.web_apps import path_of
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -93,9 +94,9 @@ def starlette_with(endpoint, **options) -> Starlette:
 def fence(request: pytest.FixtureRequest, guards):
     def fence(endpoint, guards=guards, **options):
         if request.param == "inner":
-            return starlette_with(endpoint, middleware=[Middleware(FencedASGI, guards)], **options)
+            return starlette_with(endpoint, middleware=[Middleware(FencedASGI, guards, path_of)], **options)
         middleware = [] if request.param == "outer" else [Middleware(BaseHTTPMiddleware, pass_on)]
-        return FencedASGI(starlette_with(endpoint, middleware=middleware, **options), guards)
+        return FencedASGI(starlette_with(endpoint, middleware=middleware, **options), guards, path_of)
 
     return fence
 
@@ -113,7 +114,7 @@ async def test_stalled_asgi_upload_does_not_hold_the_guard_and_is_refused_later(
 
 
 async def test_asgi_incomplete_or_oversized_body_never_reaches_the_application(guards) -> None:
-    app = FencedASGI(None, guards, max_body_bytes=6, client_timeout=0.01)
+    app = FencedASGI(None, guards, path_of, max_body_bytes=6, client_timeout=0.01)
     assert (await Call(app, 1, ends=False).result())[0] == 408
     assert (await Call(app, 1, headers=[(b"content-length", b"7")]).result())[0] == 413
     for message, status in (({"type": "http.request", "body": b"abc"}, 413), ({"type": "http.disconnect"}, None)):
@@ -124,7 +125,7 @@ async def test_asgi_incomplete_or_oversized_body_never_reaches_the_application(g
 
 async def test_stale_asgi_request_that_expects_100_continue_is_refused_before_its_upload(guards) -> None:
     assert is_admitted(guards, 2)
-    call = Call(FencedASGI(None, guards), 1, headers=[(b"expect", b"100-continue")])
+    call = Call(FencedASGI(None, guards, path_of), 1, headers=[(b"expect", b"100-continue")])
     assert (await call.result())[0] == 409
     assert not call.incoming.empty()
 
@@ -145,7 +146,7 @@ async def test_asgi_large_body_arrives_whole_in_bounded_memory(guards) -> None:
             sent.update(chunk := bytes([number]) * 200_000)
             return {"type": "http.request", "body": chunk, "more_body": number < 99}
 
-        await FencedASGI(starlette_with(digest), guards)(scope, upload, send)
+        await FencedASGI(starlette_with(digest), guards, path_of)(scope, upload, send)
 
     tracemalloc.start()
     try:
@@ -252,7 +253,7 @@ async def test_asgi_application_sees_a_disconnect(guards) -> None:
         await request.body()
         return Response(str(await request.is_disconnected()))
 
-    call = Call(FencedASGI(starlette_with(poll), guards), 1)
+    call = Call(FencedASGI(starlette_with(poll), guards, path_of), 1)
     call.incoming.put_nowait({"type": "http.disconnect"})
     assert await call.result() == (200, b"True")
 
@@ -298,12 +299,12 @@ async def test_asgi_transaction_commits_after_background_tasks_without_waiting_f
         events.append("commit")
 
     response = StreamingResponse([b"x" * 1_000_000] * 3, background=BackgroundTask(events.append, "mail"))
-    call = Call(FencedASGI(response, transaction), 1, method=method, reads=False)
+    call = Call(FencedASGI(response, transaction, path_of), 1, method=method, reads=False)
     await call.has_body.wait()
     assert events == ["mail", "commit"]
     call.reads.set()
     assert await call.result() == (200, b"x" * 3_000_000)
-    call = Call(FencedASGI(Response(background=BackgroundTask(lambda: 1 / 0)), transaction), 1, method=method)
+    call = Call(FencedASGI(Response(background=BackgroundTask(lambda: 1 / 0)), transaction, path_of), 1, method=method)
     with pytest.raises(ZeroDivisionError):
         await call.task
     assert (call.status, events) == (None, ["mail", "commit"])
@@ -311,7 +312,9 @@ async def test_asgi_transaction_commits_after_background_tasks_without_waiting_f
 
 async def test_asgi_events_are_streamed_inside_a_transaction_until_the_client_stalls() -> None:
     response = StreamingResponse(itertools.repeat(b"tick"), media_type="text/event-stream")
-    call = Call(FencedASGI(response, lambda resource, token: nullcontext(), client_timeout=0.01), 1, reads=False)
+    call = Call(
+        FencedASGI(response, lambda resource, token: nullcontext(), path_of, client_timeout=0.01), 1, reads=False
+    )
     with pytest.raises(TimeoutError):
         await call.task
     assert call.has_body.is_set()
@@ -323,9 +326,9 @@ async def test_asgi_application_that_awaits_the_disconnect_does_not_wait_for_a_p
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    old = Call(FencedASGI(app, guards), 1, reads=False)
+    old = Call(FencedASGI(app, guards, path_of), 1, reads=False)
     await old.has_body.wait()
-    assert await Call(FencedASGI(app, guards), 2).result() == (200, b"done")
+    assert await Call(FencedASGI(app, guards, path_of), 2).result() == (200, b"done")
     old.reads.set()
     assert await old.result() == (200, b"done")
 
@@ -337,7 +340,7 @@ async def test_asgi_websocket_is_passed_on_untouched(guards) -> None:
         seen.extend(arguments)
 
     scope = {"type": "websocket", "path": "/", "headers": [(b"holdfast-token", b"x")]}
-    await FencedASGI(app, guards)(scope, input, print)
+    await FencedASGI(app, guards, path_of)(scope, input, print)
     assert seen == [scope, input, print]
 
 
@@ -376,7 +379,7 @@ def test_stalled_wsgi_upload_does_not_hold_the_guard_and_is_refused_later(guards
             return super().read(size)
 
     body = {"CONTENT_LENGTH": "4", "wsgi.input": Stalled(b"half")}
-    assert Request(FencedWSGI(wsgi_echo, guards), 1, **body).status == 409
+    assert Request(FencedWSGI(wsgi_echo, guards, path_of), 1, **body).status == 409
 
 
 @pytest.mark.parametrize(
@@ -390,7 +393,9 @@ def test_stalled_wsgi_upload_does_not_hold_the_guard_and_is_refused_later(guards
     ],
 )
 def test_wsgi_application_gets_only_whole_bodies(guards, environ, status: int, body: bytes) -> None:
-    request = Request(FencedWSGI(wsgi_echo, guards, max_body_bytes=6), 1, **environ, **{"wsgi.input": io.BytesIO(body)})
+    request = Request(
+        FencedWSGI(wsgi_echo, guards, path_of, max_body_bytes=6), 1, **environ, **{"wsgi.input": io.BytesIO(body)}
+    )
     assert request.status == status
     assert status != 200 or request.response == [body]
 
@@ -398,7 +403,7 @@ def test_wsgi_application_gets_only_whole_bodies(guards, environ, status: int, b
 def test_stale_wsgi_request_that_expects_100_continue_is_refused_before_its_upload(guards) -> None:
     assert is_admitted(guards, 2)
     environ = {"HTTP_EXPECT": "100-continue", "CONTENT_LENGTH": "4", "wsgi.input": None}
-    assert Request(FencedWSGI(wsgi_echo, guards), 1, **environ).status == 409
+    assert Request(FencedWSGI(wsgi_echo, guards, path_of), 1, **environ).status == 409
 
 
 def test_wsgi_stream_runs_only_inside_the_guard_and_ends_once_a_newer_token_arrives(guards, impatient) -> None:
@@ -413,7 +418,7 @@ def test_wsgi_stream_runs_only_inside_the_guard_and_ends_once_a_newer_token_arri
         finally:
             steps.append("closed")
 
-    old = Request(FencedWSGI(app, guards), 1)
+    old = Request(FencedWSGI(app, guards, path_of), 1)
     assert [next(old.response), next(old.response)] == [b"tick", b"tick"]
     assert is_admitted(guards, 2)
     with pytest.raises(TokenTooOld):
@@ -428,7 +433,7 @@ def test_wsgi_request_with_a_newer_token_waits_for_the_chunk_in_progress(guards,
         yield str(is_admitted(impatient, 2)).encode()
         raise AssertionError
 
-    old = Request(FencedWSGI(app, guards), 1)
+    old = Request(FencedWSGI(app, guards, path_of), 1)
     assert [next(old.response), next(old.response)] == [b"first", b"False"]
     with pytest.raises(TokenTooOld):
         old.result()
@@ -445,7 +450,7 @@ def test_wsgi_interrupted_stream_is_closed_inside_its_guard(guards, impatient, m
         finally:
             admitted.append(is_admitted(impatient, 2))
 
-    old = Request(FencedWSGI(app, guards), 1)
+    old = Request(FencedWSGI(app, guards, path_of), 1)
     assert not is_admitted(impatient, 2)
     with pytest.raises(TokenTooOld):
         old.result()
@@ -460,7 +465,7 @@ def test_wsgi_write_callable_sends_its_data_and_fails_once_a_newer_token_arrives
         raise AssertionError
 
     with pytest.raises(TokenTooOld):
-        Request(FencedWSGI(app, guards), 1, lambda chunk: written.append((chunk, is_admitted(guards, 2))))
+        Request(FencedWSGI(app, guards, path_of), 1, lambda chunk: written.append((chunk, is_admitted(guards, 2))))
     assert written == [(b"first", True)]
 
 
@@ -481,7 +486,7 @@ def test_wsgi_close_callback_runs_inside_the_guard_and_its_error_is_raised_after
         response.call_on_close(mail)
         return response
 
-    request = Request(FencedWSGI(app, guards), 1)
+    request = Request(FencedWSGI(app, guards, path_of), 1)
     assert (request.status, b"".join(request.response)) == (201, b"x" * size)
     assert (calls, is_admitted(impatient, 2)) == (([], False) if size == 5 else (["early"], True))
     with pytest.raises(OSError, match="no mail server"):
@@ -492,7 +497,7 @@ def test_wsgi_close_callback_runs_inside_the_guard_and_its_error_is_raised_after
 def test_wsgi_response_that_is_never_closed_releases_the_guard(guards) -> None:
     app = flask.Flask(__name__)
     app.put("/")(lambda: "done")
-    app.wsgi_app = FencedWSGI(app.wsgi_app, guards)
+    app.wsgi_app = FencedWSGI(app.wsgi_app, guards, path_of)
     responses = [app.test_client().put("/", headers={"Holdfast-Token": token}) for token in "121"]
     assert [response.status_code for response in responses] == [200, 200, 409]
     del responses
@@ -510,10 +515,10 @@ def test_wsgi_exc_info_replaces_only_a_response_that_has_not_begun(guards, impat
             start_response("500 Oops", [], sys.exc_info())
         yield b"sorry"
 
-    request = Request(FencedWSGI(app, guards), 1)
+    request = Request(FencedWSGI(app, guards, path_of), 1)
     assert (request.result(), request.error) == ((500, b"sorry"), KeyError)
     with pytest.raises(KeyError):
-        Request(FencedWSGI(app, guards), 1, late=True).result()
+        Request(FencedWSGI(app, guards, path_of), 1, late=True).result()
     assert is_admitted(impatient, 2)
 
 
@@ -526,7 +531,7 @@ def test_wsgi_file_wrapper_reaches_the_server_and_is_closed_inside_the_guard(gua
         wrapper.close = lambda: admitted.append(is_admitted(impatient, 2))
         return wrapper
 
-    request = Request(FencedWSGI(app, guards), 1, **{"wsgi.file_wrapper": FileWrapper})
+    request = Request(FencedWSGI(app, guards, path_of), 1, **{"wsgi.file_wrapper": FileWrapper})
     assert isinstance(request.response, FileWrapper)
     assert request.result() == (200, b"file")
     assert (admitted, is_admitted(impatient, 2)) == ([False], True)
@@ -536,7 +541,7 @@ def test_wsgi_response_of_a_stalled_server_is_closed_before_a_newer_token_is_adm
     admitted = []
     response = flask.Response("done")
     response.call_on_close(lambda: admitted.append(is_admitted(impatient, 2)))
-    request = Request(FencedWSGI(response, guards), 1)
+    request = Request(FencedWSGI(response, guards, path_of), 1)
     assert is_admitted(guards, 2)
     assert admitted == [False]
     assert (request.result(), admitted) == ((200, b"done"), [False])
@@ -553,19 +558,19 @@ def test_wsgi_transaction_commits_after_close_callbacks_without_waiting_for_the_
 
     response = flask.Response(b"x" * 100_000 for _ in range(30))
     response.call_on_close(lambda: events.append("mail"))
-    request = Request(FencedWSGI(response, transaction), 1, REQUEST_METHOD=method)
+    request = Request(FencedWSGI(response, transaction, path_of), 1, REQUEST_METHOD=method)
     assert events == ["mail", "commit"]
     assert request.result() == (200, b"x" * 3_000_000)
     response = flask.Response("done")
     response.call_on_close(lambda: 1 / 0)
     with pytest.raises(ZeroDivisionError):
-        Request(FencedWSGI(response, transaction), 1, REQUEST_METHOD=method)
+        Request(FencedWSGI(response, transaction, path_of), 1, REQUEST_METHOD=method)
     assert events == ["mail", "commit"]
 
 
 def test_wsgi_events_are_streamed_inside_a_transaction() -> None:
     response = flask.Response(itertools.repeat(b"tick"), content_type="text/event-stream")
-    request = Request(FencedWSGI(response, lambda resource, token: nullcontext()), 1)
+    request = Request(FencedWSGI(response, lambda resource, token: nullcontext(), path_of), 1)
     assert next(request.response) == b"tick"
     request.response.close()
 
@@ -580,11 +585,11 @@ def test_streamed_wsgi_response_to_a_write_becomes_409_if_the_commit_is_refused(
         start_response("200 OK", [])(b"a")
         yield from (b"b", b"c")
 
-    assert Request(FencedWSGI(app, transaction), 1).status == 409
+    assert Request(FencedWSGI(app, transaction, path_of), 1).status == 409
 
 
 def test_invalid_limits_are_refused(guards) -> None:
     with pytest.raises(holdfast.InvalidArgument, match="max_body_bytes must be a non-negative integer, got None"):
-        FencedWSGI(wsgi_echo, guards, max_body_bytes=None)
+        FencedWSGI(wsgi_echo, guards, path_of, max_body_bytes=None)
     with pytest.raises(holdfast.InvalidArgument, match="client_timeout must be"):
-        FencedASGI(None, guards, client_timeout=-1)
+        FencedASGI(None, guards, path_of, client_timeout=-1)

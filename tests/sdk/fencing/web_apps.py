@@ -16,6 +16,11 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing.web import FencedASGI
 
 
+def path_of(request: dict[str, Any]) -> str:
+    """Return the path of an ASGI scope or a WSGI environment, for a service in which each path has its own lock."""
+    return request["path"] if "path" in request else request.get("PATH_INFO", "")
+
+
 def flask_app() -> flask.Flask:
     app = flask.Flask(__name__)
     total = "0"
