@@ -85,6 +85,37 @@ def test_dialog_warns_only_of_a_key_that_reads_all_tenants(served: Served, brows
         browser.press("Cancel")
 
 
+@pytest.mark.parametrize("page", ["keys", "keys?tenant=operator"])
+def test_key_for_all_tenants_is_created_only_after_that_is_chosen(served: Served, browser: Browser, page: str) -> None:
+    before = served.admin("tenant.show")["keys"]
+    browser.sign_in(served.cluster.operator_key)
+    browser.open(page)
+    browser.press("Create key")
+    browser.one("dialog input[name=name]").send_keys("dashboard")
+    browser.press("Create key", within="dialog")
+    browser.one("dialog [name=tenant]:invalid:focus")
+    assert served.admin("tenant.show")["keys"] == before
+    assert browser.violations() == []
+    browser.one("dialog option", "all tenants").click()
+    browser.press("Create key", within="dialog")
+    secret = browser.one("dialog input[readonly]").get_attribute("value")
+    browser.press("Close")
+    assert served.admin("tenant.show")["keys"][-1]["role"] == "read"
+    served.admin("key.revoke", key=secret)
+
+
+def test_key_is_not_rotated_until_an_overlap_is_chosen(served: Served, browser: Browser) -> None:
+    made = served.admin("key.create", tenant="shop", name="undecided")
+    browser.sign_in(served.shop)
+    browser.open("keys")
+    browser.until(lambda: browser.one('[aria-label="Rotate key undecided"]').click() or True)
+    browser.press("Rotate key", within="dialog")
+    browser.one("dialog [name=overlap]:invalid:focus")
+    browser.press("Cancel")
+    assert made["key"] in served.admin("tenant.show", tenant="shop")["keys"]
+    served.admin("key.revoke", key=made["api_key"])
+
+
 def test_special_characters_in_lock_names_are_escaped_and_linked(served: Served, browser: Browser) -> None:
     for name in ODD_NAMES:
         served.acquire(f"odd/{name}", metadata=f"<i>{name[:20]}</i>")

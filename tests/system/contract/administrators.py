@@ -166,7 +166,7 @@ class ByStream:
             case "key.create":
                 made = await self._admin.create_key(**given)
             case "key.rotate":
-                made = await self._admin.rotate_key(**given)
+                made = await self._admin.rotate_key(**{"overlap": 0, **given})
             case _:
                 await self._admin.revoke_key(**given)
                 return {}

@@ -156,6 +156,18 @@ async def test_tenant_admin_creates_rotates_and_revokes_keys(office: Office) -> 
     assert await listed(reader, "lock.list", "locks", prefix="jobs/") == []
 
 
+async def test_operator_gets_a_key_for_all_tenants_only_by_naming_its_own_tenant(office: Office) -> None:
+    operator, _, _ = await owned(office, "named")
+    before = (await operator.ask("tenant.show", {}))["keys"]
+    for role in ("read", "admin"):
+        assert await refused(operator, "key.create", role=role) == "invalid-argument"
+    assert (await operator.ask("tenant.show", {}))["keys"] == before
+    made = await operator.ask("key.create", {"tenant": "operator", "role": "read"})
+    reader = await office.of(made["api_key"])
+    assert (await reader.ask("tenant.show", {"tenant": "default"}))["id"] == "default"
+    await operator.ask("key.revoke", {"key": made["key"]})
+
+
 async def test_rotation_with_overlap_keeps_both_keys_valid_and_passes_on_the_lifetime(office: Office) -> None:
     _, owner, _ = await owned(office, "expiry")
     old = await owner.ask("key.create", {"name": "worker", "expires_in_ms": 7_200_000})

@@ -33,7 +33,8 @@ def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:
 
 def wrong_role(needed: KeyRole, reason: str) -> Forbidden:
     """Return the error for a key whose role is too low, with the remedy first."""
-    return Forbidden(f"use an API key with the role {needed} ('holdfast key create NAME --role {needed}'): {reason}")
+    command = f"holdfast key create NAME --tenant ID --role {needed}"
+    return Forbidden(f"use an API key with the role {needed} ('{command}'): {reason}")
 
 
 def kinds_allowed(key: Principal) -> bytes:

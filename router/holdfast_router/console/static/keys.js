@@ -16,7 +16,7 @@ const HOUR_MS = 3_600_000;
 const DAY_MS = 24 * HOUR_MS;
 const WARNING_DAYS = 14;
 const LIFETIMES = [1, 7, 30, 90, 365].map((days) => [String(days * DAY_MS), `after ${days} ${days === 1 ? "day" : "days"}`]);
-const OVERLAPS = [[0, "at once"], [HOUR_MS, "after 1 hour"], [DAY_MS, "after 1 day"], [7 * DAY_MS, "after 7 days"]]
+const OVERLAPS = [[0, "at once, for a leaked key"], [HOUR_MS, "after 1 hour"], [DAY_MS, "after 1 day"], [7 * DAY_MS, "after 7 days"]]
   .map(([ms, text]) => [String(ms), text]);
 
 const USE = [
@@ -62,6 +62,9 @@ export function expiryWarning(scope, tenant) {
 
 const keyButton = (verb, key, onclick, kind = null) =>
   h("button", { type: "button", class: kind, "aria-label": `${verb} key ${key.name || key.id}`, onclick }, `${verb} …`);
+
+/** Return a list without a preselected entry. The browser submits its form only after the user has chosen one. */
+const requiredChoice = (label, name, all) => field(label, h("select", { name, required: true }, options("", [["", "choose …"], ...all])));
 
 const lifetimeField = (label, unset) => field(label, h("select", { name: "lifetime" }, options("", [["", unset], ...LIFETIMES])));
 const lifetimeOf = (given) => (given.lifetime ? Number(given.lifetime) : undefined);
@@ -121,20 +124,22 @@ export const keys = {
 };
 
 async function create(scope, tenant) {
+  const isOperator = tenant.id === "operator";
   const given = await askFor({
     title: "Create an API key",
-    text: tenant.id === "operator" &&
+    text: isOperator &&
       h("p", { class: "note warn" }, "This key can read all tenants. To create a key for one tenant, open that tenant first."),
     fields: [
       field("Name", h("input", { name: "name", maxlength: 100, required: true })),
-      field("Role", h("select", { name: "role" }, options("locks", ROLES))),
+      isOperator && requiredChoice("Tenant", "tenant", [[tenant.id, "operator: all tenants"]]),
+      field("Role", h("select", { name: "role" }, options(isOperator ? "read" : "locks", ROLES))),
       field("Lock name prefix (leave empty to allow all names)", h("input", { name: "prefix" })),
       lifetimeField("Expires", "never"),
     ],
     action: "Create key",
   });
   if (!given) return;
-  const request = { tenant: scope.asked, name: given.name, role: given.role, prefix: given.prefix, expires_in_ms: lifetimeOf(given) };
+  const request = { tenant: tenant.id, name: given.name, role: given.role, prefix: given.prefix, expires_in_ms: lifetimeOf(given) };
   const made = await act(scope, "The key was created", () => admin("key.create", request));
   if (made) await showSecret(made.api_key);
 }
@@ -145,9 +150,10 @@ async function rotate(scope, key) {
     text: [
       h("p", {}, own(key.name), ` ${key.id}, created ${absolute(key.created_ms)}`),
       h("p", {}, "The new key gets the same name, role and prefix. Give it to your programs before the old key ends."),
+      h("p", {}, "Programs that still use the old key then lose their locks."),
     ],
     fields: [
-      field("The old key ends, at the latest", h("select", { name: "overlap" }, options(String(HOUR_MS), OVERLAPS))),
+      requiredChoice("The old key ends, at the latest", "overlap", OVERLAPS),
       lifetimeField("The new key expires", key.expires_ms ? "after the same lifetime as the old key" : "never"),
     ],
     action: "Rotate key",

@@ -65,7 +65,7 @@ def test_recovered_key_replaces_the_first_one_if_the_operator_has_no_room():
     async def fill(cluster):
         async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
             for _ in range(KEYS_PER_TENANT_MAX - 1):
-                await admin.create_key(role="read")
+                await admin.create_key("operator", role="read")
 
     with LocalCluster(shape=ONE_NODE) as cluster:
         asyncio.run(fill(cluster))

@@ -149,7 +149,7 @@ async def test_backups_during_and_after_a_change_of_groups_have_every_mark(tmp_p
 @pytest.mark.long
 async def test_only_operator_key_with_role_admin_takes_backup(service: LocalCluster, tmp_path: Path) -> None:
     async with holdfast.admin.connect(service.url, service.operator_key) as admin:
-        reader = await admin.create_key(role="read")
+        reader = await admin.create_key("operator", role="read")
         for key in (service.api_key, reader.api_key):
             settings = {**os.environ, **service.environment, "HOLDFAST_OPERATOR_KEY": key}
             assert running.holdfast("backup", str(tmp_path / "file"), environment=settings).returncode == 77

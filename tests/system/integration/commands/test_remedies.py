@@ -137,7 +137,7 @@ def test_revoke_lists_the_valid_keys_that_came_from_the_key(run):
     leaked, _ = run("key create leaked --role admin", key=first)
     child, _ = run("key create child --role admin", key=leaked)
     grandchild, _ = run("key create grandchild", key=child)
-    rotated, _ = run(f"key rotate {id_of(run('key create other', key=first)[0])}", key=leaked)
+    rotated, _ = run(f"key rotate {id_of(run('key create other', key=first)[0])} --overlap 0", key=leaked)
     run("key create unrelated", key=first)
     run("key create brief --expires 1s", key=leaked)
     expired_at = time.monotonic() + 1.1

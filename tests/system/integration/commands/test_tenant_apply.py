@@ -198,7 +198,7 @@ def test_file_may_fill_the_cluster_but_not_exceed_its_limit(operator, monkeypatc
 
 
 def test_only_an_operators_admin_key_applies_and_a_read_key_may_try(operator, monkeypatch, cluster):
-    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", operator.run("key create ci --role read").strip())
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", operator.run("key create ci --tenant operator --role read").strip())
     assert "denied" in operator.apply("[tenants.denied]", "--dry-run")
     operator.apply("[tenants.denied]", code=77)
     assert "the role admin" in operator.messages
@@ -311,7 +311,7 @@ def test_first_key_of_a_new_tenant_is_explained_and_can_be_replaced_or_removed(o
     assert "named first, whose secret nobody has" in operator.messages
     (rotated,), (revoked,) = (operator.tenants()[name]["keys"] for name in ("rotated", "revoked"))
     assert (rotated["name"], rotated["id"] in operator.run("tenant show rotated")) == ("first", True)
-    assert operator.run(f"key rotate {rotated['id']}").startswith("hf_")
+    assert operator.run(f"key rotate {rotated['id']} --overlap 0").startswith("hf_")
     operator.run(f"key revoke {revoked['id']}")
     assert operator.tenants()["revoked"]["keys"] == []
 

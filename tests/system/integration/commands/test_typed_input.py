@@ -91,7 +91,7 @@ def test_malformed_id_has_the_exit_code_of_a_missing_one_and_names_its_cause(
 
 async def test_malformed_id_is_not_found_by_the_admin_client_and_over_http(service: LocalCluster) -> None:
     async with holdfast.admin.connect(service.url, service.operator_key) as admin:
-        for call in (admin.tenant("No_Such"), admin.revoke_key(""), admin.rotate_key("no-such-key")):
+        for call in (admin.tenant("No_Such"), admin.revoke_key(""), admin.rotate_key("no-such-key", overlap=0)):
             with pytest.raises(NotFound, match="id must"):
                 await call
     status, text = http(service, b"POST /v1/admin", {"type": "tenant.show", "tenant": "No_Such"})

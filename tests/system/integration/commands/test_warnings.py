@@ -29,26 +29,12 @@ def shell(cluster, monkeypatch, capfd):
     return shell
 
 
-@pytest.mark.parametrize("options", ["--role read", "--role read --json", "--role admin"])
-def test_key_that_reads_all_tenants_is_announced_and_can_be_revoked(shell, options):
-    shell.run(f"key create prometheus {options}")
-    assert "this key can read all tenants" in shell.err
-    shell.run(shell.advice())
-    assert "prometheus" not in shell.run("key list operator")
-    assert "this key can read all tenants" in shell.run(f"key create meant {options} --tenant operator")
-    assert "all tenants" not in shell.run(f"key create prometheus {options} --tenant default")
-
-
-def test_refused_operator_key_points_to_the_tenant_option(shell):
-    assert "needs --tenant" in shell.run("key create worker", 64)
-
-
 def test_only_commands_that_cut_clients_off_warn_of_lost_locks(shell):
     shell.run("tenant create shop")
     shell.run("key create worker --tenant shop --expires 1d")
     shell.run("key list shop")
     assert "leases expire" not in shell.run(shell.advice())
-    for command in ("key rotate {}", "key revoke {}", "tenant suspend shop"):
+    for command in ("key rotate {} --overlap 0", "key revoke {}", "tenant suspend shop"):
         shell.run(command.format(shell.out))
         assert "leases expire" in shell.err
     shell.run(shell.advice())

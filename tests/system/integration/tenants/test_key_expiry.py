@@ -128,7 +128,7 @@ def test_rotate_warns_only_if_the_calling_key_shortens_the_lifetime(
 
     key, _ = run(cluster.api_key, "key create rotator --role admin --expires 90d")
     for caller in (cluster.api_key, cluster.operator_key, None):
-        key, has_warned = run(caller or key, f"key rotate {key}")
+        key, has_warned = run(caller or key, f"key rotate {key} --overlap 0")
         assert has_warned == (caller is None)
 
 

@@ -290,12 +290,11 @@ def test_key_create_names_the_tenant_that_it_has_chosen(
 ) -> None:
     monkeypatch.setenv("HOLDFAST_URL", cluster.url)
     monkeypatch.setenv("HOLDFAST_API_KEY", cluster.api_key)
-    for operator_key, tenant in ((cluster.operator_key, "operator"), ("", "default")):
-        monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", operator_key)
-        assert run_program(["key", "create", "named", "--role", "read"]) == 0
-        said = capsys.readouterr()
-        assert f" for tenant {tenant}; save the API key" in said.err
-        assert run_program(["key", "revoke", said.out.strip()]) == 0
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", "")
+    assert run_program(["key", "create", "named", "--role", "read"]) == 0
+    said = capsys.readouterr()
+    assert " for tenant default; save the API key" in said.err
+    assert run_program(["key", "revoke", said.out.strip()]) == 0
 
 
 @pytest.mark.long
@@ -347,7 +346,7 @@ def test_admin_commands_work_end_to_end(
     run("get", "other", code=77, key=worker["api_key"])
     run("tenant", "list", key=worker["api_key"])
     run("key", "create", "more", code=77, key=worker["api_key"])
-    rotated = run("key", "rotate", worker["key"]["id"], key=first).strip()
+    rotated = run("key", "rotate", worker["key"]["id"], "--overlap", "0", key=first).strip()
     run("get", "jobs/1", code=77, key=worker["api_key"])
     run("get", "jobs/1", key=rotated)
     run("key", "revoke", rotated.split("_")[1], key=first)
