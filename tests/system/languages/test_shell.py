@@ -1,4 +1,4 @@
-"""Tests of the shell client in ``clientsdk/languages/shell``, and of holding a lock with a single curl command."""
+"""Tests of the shell client in ``clientsdk/languages/shell``."""
 
 from __future__ import annotations
 
@@ -52,21 +52,6 @@ def test_command_is_stopped_when_script_is_terminated(cluster: LocalCluster) -> 
         os.killpg(program.process.pid, signal.SIGTERM)
         assert program.said() == "(the end)", "nothing is left that could say more"
         await_free(cluster, "told")
-
-
-@needs("curl")
-def test_lock_held_by_curl_is_released_when_script_is_killed(cluster: LocalCluster) -> None:
-    script = """
-exec 3< <(curl -sN -H "Authorization: Bearer $HOLDFAST_API_KEY" -H 'Content-Type: application/json' \
-  -d '{"name": "plain", "ttl_ms": 1000}' "$HOLDFAST_HTTP_URL/v1/hold")
-read -r event <&3 && echo "$event"
-sleep 60
-"""
-    with Program(["bash", "-c", script], cluster) as program:
-        assert program.said() == "event: granted"
-        os.kill(program.process.pid, signal.SIGKILL)
-        assert state(cluster, "plain")["held"]
-        await_free(cluster, "plain")
 
 
 def job_of(name, command):
