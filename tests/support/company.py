@@ -62,7 +62,8 @@ class CompanyCluster(Deployment):
         ports = self.ports.setdefault(name, dict(zip(INTERFACES, free_ports(len(INTERFACES)), strict=True)))
         addresses = [f"--{interface}=127.0.0.1:{port}" for interface, port in ports.items()]
         options = self._options.setdefault(name, options)
-        self.run(name, "router", f"--formation={self._formation}", *self._tls("router"), *addresses, *options)
+        self.start(name, "router", f"--formation={self._formation}", *self._tls("router"), *addresses, *options)
+        assert json.loads(self.servers[name].stdout.readline())["address"]
 
     def await_ready(self, name: str) -> None:
         wait_until(lambda: is_open(self.ports[name]["ready"]), f"the ready port of {name}")

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import subprocess
-from contextlib import contextmanager, suppress
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import grpc
 import httpx
+import psutil
 import pytest
 import redis
 
@@ -28,7 +32,9 @@ from tests.support.ports import free_ports, is_open
 
 ROOT = Path(__file__).parents[4]
 EXAMPLES = {"haproxy": ROOT / "infra/proxies/haproxy.cfg", "nginx": ROOT / "infra/proxies/nginx.conf"}
-PORTS = {"listen": 8420, "http": 8421, "grpc": 8422, "resp": 8423, "ready": 8424}
+PORTS = {"listen": 8420, "http": 8421, "grpc": 8422, "resp": 8423, "http-tcp-timeouts": 8431}
+TAKEN_OUT_S = 6
+"""A time by which HAProxy has taken a frozen router out. Two checks time out after a second each, a second apart."""
 CLIENT, PROXY, FORGED = "127.0.0.1", "127.0.0.2", "192.0.2.66"
 NGINX_MAIN = """
 daemon off; master_process off; pid nginx.pid; events {}
@@ -53,8 +59,8 @@ def cluster(tmp_path_factory):
     cluster.root.cert_pem.write_to_path(cluster.file("authority"))
     try:
         cluster.start_node()
-        for name in "ab":
-            cluster.start_router(name, f"--trusted-proxies={PROXY}")
+        for name, processes in (("a", 1), ("b", 2)):
+            cluster.start_router(name, f"--trusted-proxies={PROXY}", f"--processes={processes}")
         for name in "ab":
             cluster.await_ready(name)
         yield cluster
@@ -68,12 +74,12 @@ def running(program, cluster, timeout="310s"):
     ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
     text = EXAMPLES[program].read_text().replace("/etc/holdfast/tls", str(cluster.directory)).replace("310s", timeout)
     text = text.replace("check port 8424", f"source {PROXY} check")
-    text = text.replace("bind :8431", f"bind 127.0.0.1:{free_ports(1)[0]}")
     for interface, port in PORTS.items():
         text = re.sub(rf"(bind :|listen ){port}", rf"\g<1>127.0.0.1:{ports[interface]}", text).replace(" :127", " 127")
-        for host, router in zip(("10.0.0.1", "10.0.0.2"), cluster.ports.values(), strict=True):
-            check = f" port {router['ready']}" if program == "haproxy" else ""
-            text = text.replace(f"{host}:{port}", f"127.0.0.1:{router[interface]}{check}")
+    for host, router in zip(("10.0.0.1", "10.0.0.2"), cluster.ports.values(), strict=True):
+        check = f" port {router['ready']}" if program == "haproxy" else ""
+        for interface in PORTS.keys() & router.keys():
+            text = text.replace(f"{host}:{PORTS[interface]}", f"127.0.0.1:{router[interface]}{check}")
     file = cluster.directory / EXAMPLES[program].name
     file.write_text(NGINX_MAIN.replace("TIMEOUT", timeout).replace("EXAMPLE", text) if program == "nginx" else text)
     options = ["-e", "stderr", "-p", cluster.directory, "-c"] if program == "nginx" else ["-db", "-f"]
@@ -106,6 +112,18 @@ def grpc_client(cluster, port):
 
 def sdk_client(cluster, port):
     return holdfast.sync.connect(f"holdfasts://127.0.0.1:{port}", cluster.api_key, tls=cluster.context(), timeout=30)
+
+
+@contextmanager
+def frozen(cluster, *names):
+    """Stop all processes of some routers for long enough that HAProxy notices."""
+    parents = [psutil.Process(cluster.servers[name].pid) for name in names]
+    with ExitStack() as stack:
+        for process in [each for parent in parents for each in (parent, *parent.children(recursive=True))]:
+            process.suspend()
+            stack.callback(process.resume)
+        time.sleep(TAKEN_OUT_S)
+        yield
 
 
 def holder_address(http, name):
@@ -186,6 +204,43 @@ def test_idle_grpc_watch_outlasts_the_usual_timeout(cluster, program):
         api.locks("Acquire", pb.AcquireRequest(name=name))
         assert next(watch).lock.holders
         watch.cancel()
+
+
+@needs("haproxy")
+@pytest.mark.parametrize("name", ["a", "b"], ids=["one process", "two processes"])
+def test_frozen_router_gets_no_new_connection_on_any_port(cluster, name):
+    with running("haproxy", cluster) as ports, frozen(cluster, name), ExitStack() as stack:
+        # The connections stay open, so that leastconn would soon choose the frozen router.
+        for interface in 3 * [interface for interface in PORTS if interface != "grpc"]:
+            connection = stack.enter_context(socket.create_connection(("127.0.0.1", ports[interface]), timeout=10))
+            assert stack.enter_context(cluster.context().wrap_socket(connection, server_hostname="127.0.0.1")).version()
+        api = stack.enter_context(grpc_client(cluster, ports["grpc"]))
+        for _ in range(3):
+            watch = api.locks("Watch", pb.WatchRequest(name="frozen"), timeout=10)
+            stack.callback(watch.cancel)
+            assert not next(watch).lock.holders
+
+
+@needs("haproxy")
+def test_stall_of_all_routers_keeps_open_holds_and_only_delays_new_requests(cluster):
+    with (
+        running("haproxy", cluster) as ports,
+        http_client(cluster, ports["http"]) as http,
+        grpc_client(cluster, ports["grpc"]) as api,
+        ThreadPoolExecutor() as pool,
+        http.stream("POST", "/v1/hold", json={"name": "stall", "ttl_ms": 120_000}) as stream,
+    ):
+        events = events_of(stream)
+        grant = next(events)  # This lock is released if the proxy closes its connection.
+        with frozen(cluster, "a", "b"):
+            over_http = pool.submit(http.get, "/healthz")
+            over_grpc = pool.submit(api.locks, "Get", pb.GetRequest(name="stall"))
+            time.sleep(1)
+            assert not over_http.done()
+            assert not over_grpc.done()
+        assert over_http.result().status_code == 200
+        assert over_grpc.result().lock.holders[0].token == grant["token"]
+        assert http.get("/v1/locks/stall").json()["held"]
 
 
 @each_proxy
