@@ -29,7 +29,8 @@ install_optional_programs() {
   command -v composer >/dev/null || need+=(composer)
   is_installed php-zip || need+=(php-zip) # Composer needs it to install from a folder of archives.
   # For Laravel's and Symfony's locks over the Redis protocol.
-  for package in php-redis php-illuminate-cache php-illuminate-redis php-symfony-lock php-symfony-cache php-predis; do
+  for package in php-redis php-illuminate-cache php-illuminate-redis php-predis \
+    php-symfony-lock php-symfony-semaphore php-symfony-cache; do
     is_installed "$package" || need+=("$package")
   done
   # For a web server that forks in C.

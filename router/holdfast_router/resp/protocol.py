@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from .replies import Double, Error, NilArray, Pushes, Refused, Reply, Status, Verbatim
+from .replies import Double, Error, NilArray, Pushes, Refused, Reply, Status, UnparsableError, Verbatim
 
 ANONYMOUS_BYTES_MAX: Final = 4 << 10
 """The maximum size of an encoded command before authentication."""
 COMMAND_BYTES_MAX: Final = 64 << 10
 """The maximum size of an encoded command after authentication."""
+TOO_LARGE: Final = "LIMIT a command must be at most"
+"""The start of the error for a larger command."""
 
 _SHORT_BYTES_MAX: Final = 1024
 _SHORT_COUNTS: Final = {b"*%d\r\n" % count: count for count in range(1, 10)}
@@ -34,7 +36,8 @@ class Parser:
         """The bytes that have not been parsed yet. The caller appends to it."""
         self._searched_bytes = 0
         """The number of bytes at the start of the buffer that are known to contain no line break."""
-        self._arguments: list[bytes] = []
+        self.arguments: list[bytes] = []
+        """The arguments of the current command so far, or those that preceded the skipped part of a large one."""
         self._missing_arguments = 0
         """The number of arguments that the current command still lacks."""
         self._length = -1
@@ -54,7 +57,7 @@ class Parser:
         if not self._missing_arguments:
             if not self._searched_bytes and (command := self._take_short(bytes_max)) is not None:
                 return command
-            self._size, self._arguments = 0, []
+            self._size, self.arguments = 0, []
             if (line := self._take_line(bytes_max)) is None:
                 return None
             if not line.startswith(b"*"):
@@ -68,8 +71,14 @@ class Parser:
             if not self._take_argument(bytes_max):
                 return None
         if self._size > bytes_max:
-            raise Refused(f"LIMIT a command must be at most {bytes_max} bytes, got {self._size}")
-        return self._arguments, self._size
+            raise Refused(f"{TOO_LARGE} {bytes_max} bytes, got {self._size}")
+        return self.arguments, self._size
+
+    def discard(self) -> list[bytes]:
+        """Empty the buffer without parsing it, and return a guess of the arguments with which it began."""
+        start = bytes(self.buffer[:ANONYMOUS_BYTES_MAX])
+        self.buffer.clear()
+        return start.split(b"\r\n")[2::2]
 
     def _take_short(self, bytes_max: int) -> tuple[list[bytes], int] | None:
         """Take a short command in one step, if it is complete and no argument contains a line break.
@@ -108,7 +117,7 @@ class Parser:
         if not buffer.startswith(b"\r\n", length):
             raise ProtocolError("an argument is longer than its bulk length")
         if self._size <= bytes_max:
-            self._arguments.append(bytes(buffer[:length]))
+            self.arguments.append(bytes(buffer[:length]))
         del buffer[: length + 2]
         self._missing_arguments -= 1
         self._length = -1
@@ -168,6 +177,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
             return b"$%d\r\n%b\r\n" % (len(reply), reply)
         case Error():
             return b"-%b\r\n" % reply.text.translate(_ONE_LINE)
+        case UnparsableError():
+            return b"*2\r\n-%b\r\n\n" % reply.text.translate(_ONE_LINE)
         case Double():
             return b",%b\r\n" % reply.text if protocol == 3 else encode(reply.text, protocol)
         case list():

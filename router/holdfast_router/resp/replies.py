@@ -52,6 +52,17 @@ class Error(Exception):
         self.text = text if isinstance(text, bytes) else text.encode(errors="replace")
 
 
+@dataclass(frozen=True, slots=True)
+class UnparsableError:
+    """An error for which both PHP clients throw, even Predis with its exceptions turned off.
+
+    It is sent as an array of the error and a lone line feed, which is not valid RESP. Predis throws for the line feed,
+    and connects again for its next command. phpredis throws for the error, skips that byte and keeps its connection.
+    """
+
+    text: bytes
+
+
 class Refused(Rejected):
     """A command or script that Redis would run, but Holdfast does not. The text starts with a code, such as ``LIMIT``.
 
@@ -64,7 +75,10 @@ class SecondKey(Refused):
     """A script or transaction has used more than one key."""
 
 
-Reply: TypeAlias = "int | bytes | Status | Double | NilArray | Error | Pushes | list[Reply] | dict[bytes, Reply] | None"
+Reply: TypeAlias = (
+    "int | bytes | Status | Double | NilArray | Error | UnparsableError | Pushes | list[Reply] | dict[bytes, Reply] "
+    "| None"
+)
 
 OK: Final = Status(b"OK")
 NIL_ARRAY: Final = NilArray()

@@ -2,20 +2,27 @@
 
 A program first runs the page's examples, which replace ``EXAMPLE_1`` and so on. With the objects that they created, it
 then performs one step for each line of its input on the lock ``$NAME``, and prints ``yes`` or ``no``. ``acquire`` does
-not wait and asks for a TTL of 300 s, and ``extend`` raises the TTL to 900 s. For an exception, a PHP program prints
-``threw``, its class and the first word of its cause.
+not wait and asks for a TTL of 300 s, and ``extend`` raises the TTL to 900 s. For an exception, a program prints
+``threw`` and its class, and in PHP also the first word of its cause.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import subprocess
 import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE
 
 from tests.support.optional import Probe, module
+from tests.system.integration.examples import ROOT, blocks
 
 NODE_MODULES = Path(sys.prefix) / "redlock" / "node_modules"
+PAGE = (ROOT / "docs" / "guide" / "redis.md").read_text()
+INTERPRETERS = {"python": (sys.executable, "main.py"), "javascript": ("node", "main.mjs"), "php": ("php", "main.php")}
 
 
 @dataclass(frozen=True)
@@ -40,7 +47,7 @@ def _node_packages() -> str:
     return "" if (NODE_MODULES / "redlock").exists() else "node-redlock is not installed: make optional"
 
 
-def _php(*libraries: str) -> tuple[str | Probe, ...]:
+def php_packages(*libraries: str) -> tuple[str | Probe, ...]:
     """Return the requirements for phpredis and Debian's packages of these libraries."""
 
     def probe() -> str:
@@ -56,7 +63,10 @@ PYTHON_LOOP = """
 import sys
 
 for line in sys.stdin:
-    print("yes" if steps[line.strip()]() else "no", flush=True)
+    try:
+        print("yes" if steps[line.strip()]() else "no", flush=True)
+    except Exception as error:
+        print("threw", type(error).__name__, flush=True)
 """
 
 REDIS_PY_STEPS = """
@@ -100,7 +110,7 @@ NODE_LOOP = """
 import { createInterface } from "node:readline";
 
 for await (const line of createInterface({ input: process.stdin })) {
-  console.log(await steps[line]().then(() => "yes", (error) => (isBusy(error) ? "no" : Promise.reject(error))));
+  console.log(await steps[line]().then(() => "yes", (error) => (isBusy(error) ? "no" : `threw ${error.name}`)));
 }
 client.disconnect();
 """
@@ -113,8 +123,8 @@ redlock.on("error", (error) => errors.push(error.name));
 const isBusy = () => errors.length > 0 && errors.splice(0).every((name) => name === "ResourceLockedError");
 const steps = {
   acquire: async () => (lock = await redlock.acquire([process.env.NAME], 300_000, { retryCount: 0 })),
-  extend: async () => (lock = await lock.extend(900_000)),
-  release: () => lock.release(),
+  extend: async () => (lock = await redlock.extend(lock, 900_000, { retryCount: 0 })),
+  release: () => redlock.release(lock, { retryCount: 0 }),
 };
 """
 
@@ -168,8 +178,7 @@ SYMFONY = """<?php
 require 'Symfony/Component/Lock/autoload.php';
 require 'Symfony/Component/Cache/autoload.php';
 require 'Predis/autoload.php';
-STORE
-EXAMPLE_3
+SET_UP
 $lock = $factory->createLock(getenv('NAME'), 300);
 $steps = [
     'acquire' => fn () => $lock->ACQUIRE(),
@@ -179,12 +188,22 @@ $steps = [
 """
 
 NODE = ("node", _node_packages)
-SYMFONY_PACKAGES = _php("Symfony/Component/Lock", "Symfony/Component/Cache", "Predis")
+SYMFONY_PACKAGES = php_packages("Symfony/Component/Lock", "Symfony/Component/Cache", "Predis")
+SYMFONY_URLS = {
+    "phpredis": "getenv('HOLDFAST_RESP_URL')",
+    "predis": r"getenv('HOLDFAST_RESP_URL') . '?class=Predis\Client'",  # As without the extension.
+}
 
 
-def symfony(store: str, acquire: str = "acquire") -> Program:
-    """Return a program whose ``$store`` is created by this PHP code."""
-    text = SYMFONY.replace("STORE", store).replace("ACQUIRE", acquire) + PHP_LOOP
+def symfony_factory(connection: str, component: str = "Lock") -> str:
+    """Return PHP code that creates ``$factory`` from the expression of a URL or a client."""
+    namespace = rf"Symfony\Component\{component}"
+    return rf"$factory = new {namespace}\{component}Factory({namespace}\Store\StoreFactory::createStore({connection}));"
+
+
+def symfony(set_up: str, acquire: str = "acquire") -> Program:
+    """Return a program whose ``$factory`` is created by this PHP code."""
+    text = SYMFONY.replace("SET_UP", set_up).replace("ACQUIRE", acquire) + PHP_LOOP
     return Program("Symfony", "php", text, SYMFONY_PACKAGES)
 
 
@@ -199,9 +218,54 @@ PROGRAMS = {
     "node-redlock-5": Program("Node.js", "javascript", REDLOCK_5 + NODE_LOOP, NODE),
     "node-redlock-4": Program("Node.js", "javascript", REDLOCK_4 + NODE_LOOP, NODE),
     "laravel": Program(
-        "Laravel", "php", LARAVEL + PHP_LOOP, _php("Illuminate/Cache", "Illuminate/Redis"), "shop:{}", extends=False
+        "Laravel",
+        "php",
+        LARAVEL + PHP_LOOP,
+        php_packages("Illuminate/Cache", "Illuminate/Redis"),
+        "shop:{}",
+        extends=False,
     ),
     "symfony": symfony("EXAMPLE_1"),
     "symfony-read": symfony("EXAMPLE_1", "acquireRead"),
-    "symfony-predis": symfony("EXAMPLE_2"),
+    "symfony-predis": symfony(symfony_factory(SYMFONY_URLS["predis"])),
+    "symfony-predis-exceptions": symfony(symfony_factory(r"new Predis\Client(getenv('HOLDFAST_RESP_URL'))")),
 }
+
+
+class StepFailed(Exception):
+    """A program has thrown an exception, or has ended."""
+
+
+def examples(section: str, language: str) -> list[str]:
+    return blocks(PAGE.partition(f"\n## {section}\n")[2].partition("\n## ")[0], language)
+
+
+@contextlib.asynccontextmanager
+async def running(
+    program: Program, folder: Path, environment: dict[str, str]
+) -> AsyncIterator[Callable[[str], Awaitable[bool]]]:
+    """Start a program, and yield a function that makes it perform a step and returns whether the step succeeded."""
+    text = program.text
+    for number, example in enumerate(examples(program.section, program.language), 1):
+        text = text.replace(f"EXAMPLE_{number}", example)
+    interpreter, file = INTERPRETERS[program.language]
+    (folder / file).write_text(text)
+    (folder / "node_modules").symlink_to(NODE_MODULES)
+    process = await asyncio.create_subprocess_exec(interpreter, folder / file, env=environment, stdin=PIPE, stdout=PIPE)
+
+    async def step(name: str) -> bool:
+        process.stdin.write(f"{name}\n".encode())
+        while (line := await process.stdout.readline()).startswith(b"working on order"):
+            pass
+        if line not in (b"yes\n", b"no\n"):
+            raise StepFailed(line.decode())
+        return line == b"yes\n"
+
+    try:
+        if text != program.text:
+            assert await process.stdout.readline() == b"working on order 7\n"
+        yield step
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
