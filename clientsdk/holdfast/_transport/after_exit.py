@@ -66,7 +66,11 @@ def release_after_exit(transport: Transport, *, only_renewed: bool) -> None:
 
 def _end_lease_requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
     """Return the requests that end the client's leases in a group."""
-    leases = [lease.number for lease in list(group.leases.values()) if lease.needs_renewal or not only_renewed]
+    leases = [
+        lease.number
+        for lease in list(group.leases.values())
+        if lease.needs_renewal or not (only_renewed or lease.is_passed_on)
+    ]
     watermark, requests = group.writes.next_seq + SEQ_GAP, []
     for start in range(0, len(leases), OPERATIONS_PER_BATCH_MAX):
         part = leases[start : start + OPERATIONS_PER_BATCH_MAX]

@@ -19,7 +19,7 @@ from .client import ClientCore
 from .duration import DurationLimit
 from .expiry import NOT_RENEWED
 from .late_loss import PREEMPTION_REASONS, LossQuery
-from .lease import MOVED_RETRY_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
+from .lease import CLIENT_CLOSED, MOVED_RETRY_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, complete, fail
 from .trace import TraceContext
 
@@ -51,6 +51,14 @@ def outlives_loss(reason: Reason, *, is_shared: bool) -> bool:
     which neither the first client's expiry nor a break shortens. Only a release does.
     """
     return is_shared and reason != Reason.RELEASED
+
+
+def is_passed_on(*, renews: bool, is_id_exposed: bool) -> bool:
+    """Return whether a closing client hands a held grant over, as an exit does, instead of releasing it.
+
+    A program passes a lock on by acquiring it with ``renew=False`` and sending its LockID or token to another process.
+    """
+    return is_id_exposed and not renews
 
 
 class Listener(Protocol):
@@ -133,7 +141,10 @@ class BaseHold(AbstractHold):
         self.is_id_exposed = False
         """Whether the program has read the LockID of a plain lock, or the token of one with ``renew=False``."""
         self._is_released = False
-        """Whether the client has released the lost lock. A second release could end a session's reentrant hold."""
+        """Whether the client has released the lost lock, or left it to another process.
+
+        A second release could end a session's reentrant hold.
+        """
         self._listener: Listener | None = None
         """The listener, which is set only while the lock can be lost.
 
@@ -226,6 +237,10 @@ class BaseHold(AbstractHold):
         """Whether another process may have renewed the grant."""
         return self.is_id_exposed or not (self.renews or (self.options is not None and self.options.mode == Mode.CACHE))
 
+    @property
+    def is_passed_on(self) -> bool:
+        return self.state is HELD and is_passed_on(renews=self.renews, is_id_exposed=self.is_id_exposed)
+
     def _notify_loss(self, reason: Reason, text: str) -> None:
         listener = self._detach()
         if listener is not None:
@@ -267,6 +282,12 @@ class BaseHold(AbstractHold):
         """Stop relying on the lock without releasing it. A release by its LockID then frees the lock at once."""
         self.group.hand_over(self.name, self.token)
         self.disown()
+
+    def hand_over_at_close(self) -> None:
+        """Hand the lock over, and notify its holder of a loss, because the program keeps running after the close."""
+        self._is_released = True  # The block that this loss interrupts must not release the lock.
+        self.lose(Reason.RELEASED, CLIENT_CLOSED)
+        self.group.hand_over(self.name, self.token)
 
     def _detach(self) -> Listener | None:
         """Leave the lease, and remove and return the listener.

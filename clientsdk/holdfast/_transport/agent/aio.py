@@ -157,7 +157,8 @@ class AsyncAgentTransport:
         """Start releasing all locks, and return what to await for the responses."""
         core = self.core
         futures = [self._start_as_future(core.close())]
-        for key, hold in [*core.held.items()][1:]:  # The core releases one lock after another, which may take too long.
+        releasable = [(key, hold) for key, hold in core.held.items() if not hold.outlives_loss]
+        for key, hold in releasable[1:]:  # The core releases one lock after another, which may take too long.
             release = core.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), core.timeout_ms, hold)
             futures.append(self._start_as_future(release))
         return asyncio.gather(*futures)
