@@ -222,9 +222,24 @@ async def test_client_that_ends_its_own_session_by_id_notifies_its_locks_first(
     await ending
     loss = await session.lost
     assert (loss.reason, loss.text) == (Reason.SESSION_ENDED, "drill")
+    assert set(loss.names) == {lock.name for lock in locks}
     for lock in locks:
         async with other.lock(lock.name, wait=0):
             pass
+
+
+async def test_session_loss_also_names_the_locks_that_were_lost_later(
+    client: holdfast.Client, other: holdfast.Client, service: Service
+) -> None:
+    session = client.session(ttl=3)
+    first, second = [await session.lock(name_in(group)).acquire() for group in (1, 2)]
+    service.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no quorum") if group == 1 else None
+    assert (await session.lost).names == (first.name,)
+    service.refuse = lambda group, kinds: None
+    await other.end_session(session.id)
+    await second.lost
+    loss = await session.lost
+    assert (loss.reason, loss.names) == (Reason.EXPIRED, (first.name, second.name))
 
 
 @pytest.mark.parametrize("what", ["session", "lock"])

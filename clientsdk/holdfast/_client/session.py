@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Never, Self, Unpack, overload
@@ -50,8 +50,9 @@ class Session(LocalObject):
     """A lease that covers many locks. Create it with :meth:`holdfast.Client.session`.
 
     The session has one lease in each shard group in which it holds or awaits a lock, and one keepalive renews all its
-    locks in that group. If one of these leases is lost, its locks are lost and :attr:`lost` is set. The locks in other
-    groups stay held, but the session accepts no new ones.
+    locks in that group. If one of these leases expires, its locks are lost and :attr:`lost` is set. The locks in other
+    groups stay held, but the session accepts no new ones. If ``end_session`` ends the session, all its locks are lost
+    together.
 
     ``async with session:`` ends the session at the end of the block.
     """
@@ -107,8 +108,11 @@ class Session(LocalObject):
 
     @property
     def lost(self) -> Signal[SessionLoss]:
-        """A signal that is set when the session loses a lease. ``await session.lost`` returns the
-        :class:`SessionLoss`."""
+        """A signal that is set when the session loses a lease.
+
+        ``await session.lost`` returns a :class:`SessionLoss` with the first cause, and the names of all locks that were
+        lost with the session's leases so far.
+        """
         self._follow_restart()
         self._transport.follow_loop()
         return self._lost
@@ -218,7 +222,7 @@ class Session(LocalObject):
         return new_lock(Semaphore, self._transport, name, 0, wait, options, self._core, True, release, max_duration)
 
     async def end(self) -> None:
-        """Release all locks of the session. The session cannot be used afterwards.
+        """Release all locks of the session, even if another process has ended it. It cannot be used afterwards.
 
         Raises:
             OutcomeUnknown: If a shard group did not respond in time. The release continues in the background.
@@ -250,7 +254,11 @@ class Session(LocalObject):
         :meta private:
         """
         loss = SessionLoss(reason, names, text)
-        self._lost.set(loss)
+        if (earlier := self._lost.value) is None:
+            self._lost.set(loss)
+        else:  # Leases in different groups can expire at different times, and a signal is set only once.
+            self._lost = Signal()
+            self._lost.set(replace(earlier, names=earlier.names + names))
         for callback in self._callbacks:
             self._transport.notify(callback, loss)
 

@@ -34,8 +34,9 @@ class Session(LocalObject):
     """A lease that covers many locks. Create it with :meth:`holdfast.sync.Client.session`.
 
     The session has one lease in each shard group in which it holds or awaits a lock, and one keepalive renews all its
-    locks in that group. If one of these leases is lost, its locks are lost and :attr:`lost` is set. The locks in other
-    groups stay held, but the session accepts no new ones.
+    locks in that group. If one of these leases expires, its locks are lost and :attr:`lost` is set. The locks in other
+    groups stay held, but the session accepts no new ones. If ``end_session`` ends the session, all its locks are lost
+    together.
 
     ``with session:`` ends the session at the end of the block.
     """
@@ -197,7 +198,7 @@ class Session(LocalObject):
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:
-        """Release all locks of the session. The session cannot be used afterwards.
+        """Release all locks of the session, even if another process has ended it. It cannot be used afterwards.
 
         Raises:
             OutcomeUnknown: If a shard group did not respond in time. The release continues in the background.
