@@ -61,7 +61,7 @@ def check_function(function, *, is_property=False):
     assert docstring, function.__qualname__
     descriptions = "\n".join([docstring, *referenced_docstrings(docstring)])
     assert not undocumented(descriptions, signature.parameters.keys() - {"self"}), function.__qualname__
-    if signature.return_annotation != "None" and not is_property:
+    if signature.return_annotation not in ("None", "Coroutine[Any, Any, None]") and not is_property:
         assert re.search(r"^(Returns:|Yields:|Return )", docstring, re.MULTILINE), function.__qualname__
 
 

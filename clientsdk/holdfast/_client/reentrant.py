@@ -10,6 +10,7 @@ from holdfast._util.arguments import Seconds, wait_ms_of_call
 from .lock import Lock
 from .nesting import Nesting
 from .ownership import AcquireCall, NestedAcquire, TaskNesting
+from .task_owner import Task
 
 
 class ReentrantLock(Nesting, Lock):
@@ -33,11 +34,12 @@ class ReentrantLock(Nesting, Lock):
             self._ownership.note_success(call.task, call.wait_for_callers)
         return True if returns_bool else self
 
-    async def release(self) -> None:
+    async def _release(self, failed_caller: Task | None) -> None:
         """End the latest acquire, and release the lock if that was the outermost one."""
         acquire, grant = self._acquires.acquire_to_release()
+        self._ownership.check_may_end(grant.record, failed_caller)
         if self._remove_acquire(acquire, grant, is_release=True):
-            await grant.lock.release()
+            await grant.lock._release(None)
         elif not grant.record.is_valid:
             raise grant.record.not_held_error()
 

@@ -156,7 +156,7 @@ async def test_child_task_follows_its_parent_to_the_next_grant(in_block):
 
         async def child():
             await go.wait()
-            token = permits.token
+            token = permits.token if in_block else None  # Only a block passes its token on to a task.
             await permits.release()
             return token
 
@@ -170,7 +170,8 @@ async def test_child_task_follows_its_parent_to_the_next_grant(in_block):
         go.set()
         seen = await helper
         end.set()
-        assert (seen == token, await other) == (True, True)
+        assert (seen, await other) == (token if in_block else None, True)
+        assert not await client.check("a", token)
 
 
 async def test_task_sees_the_loss_of_a_shielded_acquire_after_another_task_has_the_lock(holdfast_sim):
@@ -186,7 +187,7 @@ async def test_task_sees_the_loss_of_a_shielded_acquire_after_another_task_has_t
     assert (lock.held, lock.loss) == (False, holdfast.Reason.FORCED)
     with pytest.raises(LockLost):
         await lock.release()
-    assert lock.token == await other
+    assert await client.check("a", await other)
     await lock.release()
 
 

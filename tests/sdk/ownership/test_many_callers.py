@@ -163,16 +163,18 @@ async def test_timeout_finds_a_recent_hold_of_its_caller_behind_many_newer_ones(
 
 async def test_each_of_many_tasks_enters_the_grant_that_its_finished_helper_has_returned(holdfast_sim):
     async def acquire():
-        return await lock.acquire()
+        grant = await lock.acquire()
+        tokens[asyncio.current_task()] = grant.token
+        return grant
 
     async def work():
         helper = asyncio.create_task(acquire())
         await may_enter.wait()
-        token = (await helper).token
+        await helper
         async with lock:
-            assert lock.token == token
+            assert lock.token == tokens[helper]
 
-    lock, may_enter = (await holdfast.connect()).semaphore("a", FEW, wait=0), asyncio.Event()
+    lock, may_enter, tokens = (await holdfast.connect()).semaphore("a", FEW, wait=0), asyncio.Event(), {}
     workers = asyncio.gather(*(work() for _ in range(FEW)))
     await holdfast_sim.advance(1)
     may_enter.set()

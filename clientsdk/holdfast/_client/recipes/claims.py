@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
-from typing import Final, NamedTuple
+from collections.abc import Coroutine
+from typing import Any, Final, NamedTuple
 
 from holdfast._client.lock import Lock
-from holdfast._client.ownership import TaskRecipeOwnership
+from holdfast._client.ownership import TaskRecipeOwnership, mark_as_coroutine_function
+from holdfast._client.task_owner import Task
 from holdfast._steps.base import WaitLimit, new_hold
 from holdfast._steps.claims import HISTORY_ENTRIES_MAX, WITHDRAWAL, Choice, History, claim
 from holdfast._steps.parallel import Parallel
@@ -137,7 +139,8 @@ class Claim(BaseClaim, Lock):
 
     _ownership_class = TaskRecipeOwnership
 
-    async def done(self, *, wait: bool = True) -> None:
+    @mark_as_coroutine_function
+    def done(self, *, wait: bool = True) -> Coroutine[Any, Any, None]:
         """Finish the work by withdrawing its offer and releasing the name in one step.
 
         If the name was offered again after this claim was granted, the new offer stays.
@@ -152,7 +155,10 @@ class Claim(BaseClaim, Lock):
             OutcomeUnknown: If no response arrived in time. The work may be claimed again.
             Unavailable: If the service could not be reached in time. The work may be claimed again.
         """
-        grant = self._caller_grant()
+        return self._done(self._ownership.failed_caller(), wait)
+
+    async def _done(self, failed_caller: Task | None, wait: bool) -> None:
+        grant = self._ownership.check_may_end(self._caller_grant(), failed_caller)
         try:
             await grant.done(wait=wait)
         finally:
