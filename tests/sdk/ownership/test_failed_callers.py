@@ -1,4 +1,4 @@
-"""``held`` and ``owned()`` ignore other callers' grants if the caller's own latest acquire has failed."""
+"""A caller whose latest acquire has failed neither owns another caller's grant, nor can it end that grant."""
 
 from __future__ import annotations
 
@@ -45,6 +45,22 @@ TASK_ATTEMPTS = THREAD_ATTEMPTS | {
 }
 
 
+ENDINGS = [
+    *itertools.product(KINDS, ["release", "hand_over"]),
+    ("claim_any", "done"),
+    ("once", "done"),
+    ("campaign", "resign"),
+]
+TASK_ENDINGS = [*ENDINGS, ("once", "record_success")]
+WRAPPERS = [
+    lambda call: call,
+    asyncio.shield,
+    asyncio.gather,
+    asyncio.create_task,
+    lambda call: asyncio.wait_for(call, 60),
+]
+
+
 def view(lock):
     return {lock.held, lock.owned()}
 
@@ -79,6 +95,101 @@ async def test_failed_task_does_not_own_the_lock(holdfast_sim, kind, attempt):
         assert await asyncio.create_task(fail()) == {False}
         assert await asyncio.gather(fail()) == [{False}]
         assert await asyncio.create_task(task_view(lock)) == await task_view(lock) == {True}
+
+
+@pytest.mark.parametrize(("kind", "ending"), ENDINGS)
+def test_failed_thread_cannot_end_the_holders_grant(holdfast_sync_sim, kind, ending):
+    def fail(attempt):
+        with contextlib.suppress(*FAILURES):
+            attempt(lock)
+        with pytest.raises(holdfast.NotHeld):
+            getattr(lock, ending)()
+
+    lock = KINDS[kind](holdfast.sync.connect())
+    lock.acquire()
+    for attempt in THREAD_ATTEMPTS.values():
+        in_thread(fail, attempt)
+        assert view(lock) == {True}
+    lock.release()
+
+
+@pytest.mark.parametrize(("kind", "ending"), TASK_ENDINGS)
+async def test_failed_task_cannot_end_the_holders_grant(holdfast_sim, kind, ending):
+    async def fail(attempt):
+        with contextlib.suppress(*FAILURES):
+            await attempt(lock)
+        for wrapper in WRAPPERS:
+            with pytest.raises(holdfast.NotHeld):
+                await wrapper(getattr(lock, ending)())
+
+    lock = KINDS[kind](await holdfast.connect())
+    await asyncio.shield(lock.acquire())  # The task that ran the acquire has ended, but its caller has not.
+    for attempt in TASK_ATTEMPTS.values():
+        await asyncio.create_task(fail(attempt))
+        assert await lock.owned()
+    await lock.release()
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_failed_thread_cannot_release_another_threads_shared_lock(holdfast_sync_sim, reentrant):
+    def fail():
+        assert not lock.acquire(blocking=False)
+        with pytest.raises(holdfast.NotHeld, match="latest acquire has failed"):
+            lock.release()
+
+    def write():
+        with client.lock("a"):
+            pass
+
+    client = holdfast.sync.connect()
+    with ThreadPoolExecutor(1) as pool, client.lock("a", shared=True, reentrant=reentrant) as lock:
+        pool.submit(write)
+        while not client.get("a").waiters:  # A waiting writer keeps further readers out.
+            holdfast_sync_sim.advance(0.01)
+        in_thread(fail)
+        assert view(lock) == {True}
+
+
+def test_failed_job_cannot_release_the_grant_of_its_threads_earlier_job(holdfast_sync_sim):
+    def fail():
+        assert not lock.acquire(blocking=False)
+        lock.release()
+
+    lock = holdfast.sync.connect().lock("a")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.acquire).result()
+        assert isinstance(pool.submit(fail).exception(), holdfast.NotHeld)
+        pool.submit(lock.release).result()
+
+
+async def test_failed_task_releases_a_grant_only_when_no_task_may_be_using_it(holdfast_sim):
+    async def take():
+        await lock.acquire()
+        return asyncio.create_task(may_end.wait())
+
+    lock, may_end = (await holdfast.connect()).lock("a"), asyncio.Event()
+    taker = asyncio.create_task(take())
+    await holdfast_sim.advance(1)
+    assert not await lock.acquire(blocking=False)
+    with pytest.raises(holdfast.NotHeld):
+        await lock.release()
+    may_end.set()
+    await taker.result()
+    await lock.release()
+    assert not await lock.locked()
+
+
+def test_failed_thread_does_not_confirm_the_loss_of_a_running_block(holdfast_sync_sim):
+    def fail():
+        assert not lock.acquire(blocking=False)
+        with pytest.raises(holdfast.NotHeld):
+            lock.release()
+        assert other.try_lock("a") is None
+
+    lock, other = holdfast.sync.connect().lock("a"), holdfast.sync.connect()
+    with pytest.raises(holdfast.LockLost), lock:
+        other.force_release("a")
+        in_thread(fail)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -1,14 +1,14 @@
-"""A helper with the context of a block gets that block's token or none."""
+"""A helper gets the token of the grant under which it was started, or none."""
 
 import asyncio
 import contextlib
-from contextvars import copy_context
+from contextvars import Context, copy_context
 
 import pytest
 
 import holdfast.sync
 from holdfast import LockLost, NotHeld
-from tests.sdk.ownership.callers import KINDS, LOCKS, in_thread
+from tests.sdk.ownership.callers import KINDS, LOCKS, Interleaving, in_thread
 
 
 def token_of(lock):
@@ -44,6 +44,61 @@ def test_helper_of_a_thread_gets_no_later_token(holdfast_sync_sim, kind):
         raise KeyError
     with lock, pytest.raises(NotHeld):
         in_thread(context.run, token_of, lock)
+
+
+@pytest.mark.parametrize("first", ["block", "acquire"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_job_without_context_gets_a_token_only_from_an_object_with_one_grant(holdfast_sync_sim, kind, first):
+    lock = KINDS[kind](holdfast.sync.connect())
+    with lock if first == "block" else contextlib.nullcontext(lock.acquire()):
+        assert in_thread(token_of, lock) == token_of(lock)
+        lock.release()
+    lock.acquire()
+    with pytest.raises(NotHeld, match="pass the number"):
+        in_thread(token_of, lock)
+    if kind != "lock_all":
+        with pytest.raises(NotHeld, match="pass the number"):
+            in_thread(lambda: lock.id)
+    assert in_thread(lambda: lock.held)
+    token, handed = token_of(lock), lock.hand_over()
+    assert in_thread(token_of, handed) == token
+    with handed:
+        assert in_thread(token_of, handed) == token
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_task_or_thread_without_context_gets_no_token_of_a_second_grant(holdfast_sim, kind):
+    lock = KINDS[kind](await holdfast.connect())
+    await lock.acquire()
+    assert in_thread(token_of, lock) == await asyncio.create_task(read(lock)) == token_of(lock)
+    await lock.release()
+    async with lock:
+        with pytest.raises(NotHeld, match="pass the number"):
+            in_thread(token_of, lock)
+        with pytest.raises(NotHeld, match="pass the number"):
+            await asyncio.create_task(read(lock), context=Context())
+        assert in_thread(copy_context().run, token_of, lock) == token_of(lock)
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_job_gets_no_token_while_the_second_acquire_returns(holdfast_sync_sim, kind):
+    def read_late():
+        with pytest.raises(NotHeld):
+            in_thread(token_of, lock)
+
+    lock = LOCKS[kind](holdfast.sync.connect())
+    lock.acquire().release()
+    with Interleaving(read_late, modules="holdfast._client.grant", event="return") as interleaving:
+        lock.acquire()
+    assert interleaving.has_acted
+    lock.release()
+
+
+def test_job_of_a_second_permit_does_not_get_the_token_of_the_first(holdfast_sync_sim):
+    with holdfast.sync.connect().semaphore("a", 2) as slots:
+        in_thread(slots(lambda: None))
+        with pytest.raises(NotHeld):
+            in_thread(token_of, slots)
 
 
 @pytest.mark.parametrize("kind", LOCKS)

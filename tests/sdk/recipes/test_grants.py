@@ -68,7 +68,7 @@ async def test_claim_that_holds_two_work_items_rejects_calls_from_an_unrelated_t
 
 async def test_claim_that_holds_one_work_item_can_be_used_from_any_task(client, claim, worker):
     for name in ORDERS:
-        assert (await worker(claim)).token == claim.token
+        assert (await worker(claim)).name == claim.name
         await asyncio.shield(claim.done())
         assert claim.name == name
     assert await offered(client) == []
@@ -154,7 +154,7 @@ async def test_releasing_a_grant_that_has_ended_does_not_release_the_next_grant(
 async def test_helper_task_releases_the_permit_that_acquire_returned(client, worker, released):
     semaphore = client.semaphore("pool", 2)
     permits = [await worker(semaphore), await worker(semaphore)]
-    kept = permits[1 - released].token
+    kept = sorted(holder.token for holder in (await client.get("pool")).holders)[1 - released]
     await asyncio.shield(permits[released].release())
     assert [holder.token for holder in (await client.get("pool")).holders] == [kept]
 

@@ -17,8 +17,16 @@ from math import inf
 
 import holdfast
 
-from .plan import Plan, Step
+from .plan import OWN_OBJECT_FORMS, Plan, Step
 from .stage import Stage
+
+ACQUIRE_FAILURES = (
+    holdfast.LockTimeout,
+    holdfast.AlreadyHeld,
+    holdfast.Unavailable,
+    asyncio.CancelledError,
+    TimeoutError,
+)
 
 
 class BodyError(Exception):
@@ -198,19 +206,23 @@ class Call:
         if not lock.held:
             self.note_grant_gone("held is false in a body")
 
-    def check_helper(self, lock) -> None:
-        """Check that a helper with this call's context gets the call's own token or none."""
+    def check_helper(self, lock, *, has_context: bool = True) -> None:
+        """Check that a helper of this call gets the call's own token or none.
+
+        While the call holds the lock, it must get the token if it has the context, or if the object has no other grant.
+        """
         self.record.counts["helpers after their block" if self.has_left else "helpers in their block"] += 1
         is_set = self._plan.kind_name == "set"
         readers = [lambda: lock.tokens[self.name] if is_set else lock.token]
-        if self.step.form in ("decorator", "name_function") and not is_set:
+        must_get_token = has_context or self.step.form in (*OWN_OBJECT_FORMS, "hand_over")
+        if has_context and self.step.form in ("decorator", "name_function") and not is_set:
             readers.append(holdfast.current_token)
         for read in readers if self.tokens else ():
             try:
                 if (token := read()) not in self.tokens.values():
                     self.record.fault("a helper has another grant's token", token)
             except (holdfast.LockLost, holdfast.NotHeld):
-                if not (self.has_left or self.may_lose()):
+                if must_get_token and not (self.has_left or self.may_lose()):
                     self.record.fault("a healthy holder's helper has no token")
 
     def leave(self) -> None:
@@ -240,7 +252,7 @@ class Call:
                 record.unexpected(error, "a call")
             if "keeps-error" in self.step.habits:
                 record.kept_errors.append(error)
-            self.has_failed = isinstance(error, holdfast.LockTimeout)
+            self.has_failed = not self.was_granted and isinstance(error, ACQUIRE_FAILURES)
         else:
             record.note("ends")
             may_miss_loss = self._plan.kind_name == "lazy" or record.was_disconnected

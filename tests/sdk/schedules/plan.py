@@ -17,6 +17,8 @@ PACES = (((0,), (0, 0, 1)), ((0, 0, 0, 1, 2), (0, 1, 1, 2, 4)), ((0, 1, 2), (2, 
 BLOCK_FORMS = ("block", "decorator", "name_function", "stack", "early_release")
 DETACHED_FORMS = ("hand_over", "release_elsewhere", "end_elsewhere")
 """The forms in which a helper thread or task finishes the call."""
+OWN_OBJECT_FORMS = ("name_function", "attempt")
+"""The forms that acquire through a new lock object."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,7 @@ class Plan:
     def __init__(self, seed: int, *, has_tasks: bool, is_simulated: bool, without: Collection[str] = ()) -> None:
         rng = self._rng = Random(seed)
         self._helper_rng = Random(f"helpers {seed}")
+        self._mistake_rng = Random(f"mistakes {seed}")
         self.seed, self.has_tasks, self._without = seed, has_tasks, without
         self.kind_name = rng.choice(self._allowed([*KINDS, *["exclusive"] * 3, "reentrant", "claim"]))
         self.kind = KINDS[self.kind_name]
@@ -146,6 +149,10 @@ class Plan:
         habits = frozenset(self._allowed(habit for habit, rate in rates.items() if rng.random() < rate))
         if form in BLOCK_FORMS and self._helper_rng.random() < 0.4:
             habits = habits.union(self._allowed(["leaves-helper"]))
+        mistakes = {"leaves-job": 0.4, "ends-anyway": 0.6, "shields": 0.5 * self.has_tasks}
+        habits = habits.union(
+            self._allowed(each for each, rate in mistakes.items() if self._mistake_rng.random() < rate)
+        )
         return Step(
             form=form,
             pause=rng.choice(self._pauses),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
@@ -13,7 +14,7 @@ import holdfast
 
 from .checks import BodyError, Call, Record
 from .kinds import sibling_of
-from .plan import Moment, Step
+from .plan import OWN_OBJECT_FORMS, Moment, Step
 from .stage import Condition, result_of
 
 POLLS_MAX = 50
@@ -102,7 +103,9 @@ class Program(ABC):
         habits, rival, is_doomed = call.step.habits, self.stage.rival, self._expires
         if "leaves-helper" in habits:
             self._helpers.append((copy_context(), partial(call.check_helper, lock)))
-        for context, check in self._helpers[-2:]:
+        if "leaves-job" in habits:  # A pool passes no context to its jobs.
+            self._helpers.append((Context(), partial(call.check_helper, lock, has_context=False)))
+        for context, check in self._helpers[-3:]:
             self.start_helper(context.copy(), check)
         if "renews" in habits:
             await result_of(lock.renew())
@@ -133,9 +136,17 @@ class Program(ABC):
             await self.sleep(call.step.timeout, call.step.turns)
 
     async def check_failed_caller(self, call: Call, lock) -> None:
-        has_failed_here = call.has_failed and call.step.form != "name_function"
-        if has_failed_here and "checks-ownership" in call.step.habits and (lock.held or await result_of(lock.owned())):
+        habits = call.step.habits
+        if not call.has_failed or call.step.form in (*OWN_OBJECT_FORMS, "observe"):
+            return
+        if "checks-ownership" in habits and (lock.held or await result_of(lock.owned())):
             self.record.fault("a caller whose acquire has failed owns the lock")
+        for method in dict.fromkeys(["release", self.plan.kind.ending, "hand_over"]) if "ends-anyway" in habits else ():
+            self.record.counts["endings after a failure"] += 1
+            with suppress(holdfast.NotHeld, holdfast.LockLost):
+                ending = getattr(lock, method)()
+                await result_of(asyncio.shield(ending) if "shields" in habits and method != "hand_over" else ending)
+                self.record.fault("a caller whose acquire has failed ends a grant", method)
 
     # Events.
 
