@@ -40,6 +40,13 @@ EXAMPLE_TESTS = (
 )
 CURRENT_HELPERS = ("tests/sdk/world.py",)
 """The release's versions of these files import private names that have changed, so the checkout's replace them."""
+UPGRADE_STEPS = (
+    # A traceback shows an error under its public name.
+    ("docs/reference/sdk.md", "\nholdfast.protocol.errors.", "\nholdfast."),
+    # The fencing middleware requires a resource.
+    ("docs/guide/fencing.md", 'guards_in("fences")))', 'guards_in("fences"), lambda environ: environ["PATH_INFO"]))'),
+)
+"""The changes that the changelog requires of the release's examples: a page, its text and the replacement."""
 
 
 def run(options: list[str]) -> int:
@@ -51,9 +58,8 @@ def run(options: list[str]) -> int:
         verify_tree(ROOT, tree)
         for helper in CURRENT_HELPERS:
             shutil.copy(ROOT / helper, tree / helper)
-        # As the changelog says, a traceback now shows an error under its public name.
-        page = tree / "docs/reference/sdk.md"
-        page.write_text(page.read_text().replace("\nholdfast.protocol.errors.", "\nholdfast."))
+        for page, old, new in UPGRADE_STEPS:
+            (tree / page).write_text((tree / page).read_text().replace(old, new))
         command = [sys.executable, "-m", "pytest", *EXAMPLE_TESTS, "-m", "not soak"]
         return subprocess.run([*command, *options], cwd=tree, check=False).returncode
 
