@@ -71,6 +71,8 @@ SETTLE_S = 0.001
 SETTLE_LOOKS = 200
 RECOVERY_S = (0.5, 2.0)
 """The range of times from the end of an outage to the restart of an agent, in which it may reach the group again."""
+STOPPED_RULE = "a stopped program loses its lock within twice the TTL"
+BUSY_RULE = "an agent renews the locks of a busy program"
 
 
 async def with_agent(application: Applier, process: loop.Process) -> Callable[[str], Worker]:
@@ -94,6 +96,8 @@ class Machine:
         """The state of an agent that still exists, although the current one has taken its socket."""
         self.cancels: set[tuple[str, object, int]] = set()
         """The agent instance, the process and the acquire's id of each CANCEL that an agent has received."""
+        self.stopped_programs: set[str] = set()
+        """The programs that the kernel reports as stopped."""
         self.runs = 0
         self.delays = self.watch.world.stream(f"sockets of {process.name}")
         self.is_up = asyncio.Event()
@@ -105,7 +109,13 @@ class Machine:
         for machine in (self, self._replaced):
             if machine is not None and machine.is_up.is_set() and not machine.is_closing:
                 machine.agent.sweep()
+                machine._check_stops()
         self.process.loop.call_later(SWEEP_MS / 1000, self._sweep)
+
+    def _check_stops(self) -> None:
+        for process in self.agent.processes.values():
+            if process.may_be_stopped:
+                process.set_stopped(process.key in self.stopped_programs)
 
     def deliver(self, event: Callable[[], None]) -> None:
         """Let the agent handle a message or the end of a socket or program, in order and as soon as it runs."""
@@ -382,6 +392,7 @@ class Machine:
         for before, state in zip(processes, saved, strict=True):
             after = self.agent.process(before.key, self.link.upstream, end_is_seen=True)
             after.resume(decode(state, type=SavedProcess), [*before.outlets])
+        self._check_stops()
         await self._ready()
         for process in self.agent.processes.values():
             process.on_upstream_ready()
@@ -586,6 +597,25 @@ class Program:
         for _ in range(2):  # The first request fails on the old connection, and closes it without reading from it.
             with contextlib.suppress(*TROUBLE):
                 await self._get(name)
+
+    async def stall(self, step: Step) -> None:
+        """Hold a lock while the program does nothing for twice the TTL. With ``flag`` it is stopped, otherwise busy.
+
+        The step needs a program and an agent of its own.
+        """
+        self._listens = False
+        lock = await self._acquire(self._ask(step))
+        watch, token, since = self._watch, lock._hold.token, self._watch.world.now
+        await self._link.stall(2 * step.ttl, is_stopped=step.flag)
+        if max(self._process.paused_until, self._application.machine.disturbed_until) < since:
+            (process,) = self._machine.agent.processes.values()
+            held = process.held.get((step.name, token))
+            if held is not None and step.flag and held.check_held():
+                watch.violate(STOPPED_RULE, f"the agent still holds {step.name} for {self._what}")
+            if held is not None and not step.flag and held.is_process_silent:
+                watch.violate(BUSY_RULE, f"the agent has stopped renewing {step.name} for {self._what}")
+            watch.world.count(f"state: program {'stopped' if step.flag else 'busy'} for two TTLs")
+        await self._release(lock)
 
     async def hang(self, step: Step) -> None:
         lock = await self._acquire(self._ask(step)._with_max_duration(step.hold))

@@ -15,7 +15,7 @@ from tests.simulation.key_plans import with_keys
 from tests.simulation.machine_plans import draw_machine_plan
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
 from tests.simulation.rebalancing import with_rebalancing
-from tests.simulation.release_plans import with_long_holders, with_overlooked_losses
+from tests.simulation.release_plans import with_long_holders, with_overlooked_losses, with_stalled_programs
 from tests.simulation.shortages import with_shortages
 from tests.simulation.tenant_plans import with_pools, with_tenants
 from tests.simulation.tenures import SURVIVED
@@ -62,7 +62,11 @@ def _locks(seed: int) -> Plan:
 
 def _releases(seed: int) -> Plan:
     # These plans change no groups, because a long lease that is left behind would pin its slot.
-    return _sometimes(with_long_holders(_small(seed, recipes=0.0)), overlooked_losses=(with_overlooked_losses, 0.4))
+    return _sometimes(
+        with_long_holders(_small(seed, recipes=0.0)),
+        overlooked_losses=(with_overlooked_losses, 0.4),
+        stalled_programs=(with_stalled_programs, 0.4),
+    )
 
 
 def _recipes(seed: int) -> Plan:

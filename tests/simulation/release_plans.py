@@ -86,6 +86,17 @@ def with_overlooked_losses(plan: Plan) -> Plan:
     )
 
 
+def with_stalled_programs(plan: Plan) -> Plan:
+    """Add an agent whose program is stopped, or busy in a call into C, while it holds a lock."""
+    chance = random.Random(f"{plan.seed}/stalled programs")
+    name = f"{PREFIX}{chance.getrandbits(32):x}"
+    steps = tuple(
+        Step("stall", name, ttl=chance.choice((1.5, 2.0, 4.0)), wait=1.0, think=chance.random(), flag=is_stopped)
+        for is_stopped in chance.sample((False, True), 2)
+    )
+    return replace(plan, clients=(*plan.clients, Client(False, (steps,), agent=True)))
+
+
 def with_long_holders(plan: Plan) -> Plan:
     """Add a direct client and two agents. Only one agent restarts, and it also has programs that wait."""
     chance = random.Random(f"{plan.seed}/long holders")

@@ -222,6 +222,8 @@ RELEASE_STATES = (
     "freed at once by its LockID",
     "long lease freed by its release",
     "object of a renewed lock reused",
+    "program busy for two TTLs",
+    "program stopped for two TTLs",
     "reclaimed after an overlooked loss",
     "release redelivered beside a suspended agent",
     "renewal outlasted the first deadline",

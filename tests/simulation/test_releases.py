@@ -40,6 +40,13 @@ def test_release_survives_a_restart_of_the_agent(event: str, ttl: float) -> None
         _check(step, FREED, seed=seed)
 
 
+@pytest.mark.parametrize("ttl", [1.5, 4.0])
+@pytest.mark.parametrize("state", ["stopped", "busy"])
+def test_agent_renews_for_a_busy_program_but_not_for_a_stopped_one(state: str, ttl: float) -> None:
+    step = Step("stall", f"{PREFIX}a", ttl=ttl, think=1.0, flag=state == "stopped")
+    _check(step, f"program {state} for two TTLs")
+
+
 def test_release_is_redelivered_while_the_old_agent_is_suspended() -> None:
     step = Step("hold_long", f"{PREFIX}a", ttl=3600.0, hold=0.1, think=1.0, number=AgentEvent.REPLACEMENT)
     _check(step, "release redelivered beside a suspended agent")
