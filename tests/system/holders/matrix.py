@@ -35,7 +35,7 @@ EXEMPTIONS = (
         "Only a lock that the agent holds for a process stays with the agent after its release.",
     ),
     Exemption(
-        ("end_session_elsewhere",),
+        ("end_session_elsewhere", "end_session_with_many_locks"),
         lambda way: not way.has(Trait.SESSION),
         "The way has no session.",
     ),
@@ -50,9 +50,29 @@ EXEMPTIONS = (
         "Only the SDK has blocks that can either enter an existing grant or acquire.",
     ),
     Exemption(
-        ("close",),
+        ("close", "close_after_passing_on"),
         lambda way: not way.has(Trait.SDK),
-        "The way has no client object that another thread can close.",
+        "The way has no client object that the program can close.",
+    ),
+    Exemption(
+        ("close_after_passing_on",),
+        lambda way: way.recipe not in ("lock", "reused", "tree"),
+        "Only a plain lock or a tree lock is passed to another process with `renew=False`.",
+    ),
+    Exemption(
+        ("release_after_failed_acquire", "late_pool_job", "end_session_with_many_locks"),
+        lambda way: not way.has(Trait.SDK),
+        "Only the SDK has lock objects that callers share, and sessions with a block.",
+    ),
+    Exemption(
+        ("idle_for_two_days", "holder_paused_too_long"),
+        lambda way: not way.has(Trait.SDK),
+        "These compare the SDK's locks with those that the agent holds for it. `holder_frozen` covers the other ways.",
+    ),
+    Exemption(
+        ("long_call",),
+        lambda way: not way.has(Trait.AGENT_GRANTS) or way.id.startswith("asyncio"),
+        "Only the agent can renew while a call keeps the GIL, and an asyncio lock expires when its loop stays blocked.",
     ),
     Exemption(
         ("cancel_after_grant",),
@@ -63,11 +83,6 @@ EXEMPTIONS = (
         ("holder_frozen", "holder_unreachable", "waiter_unreachable"),
         lambda way: way.has(Trait.ROUTER_RENEWS),
         "Guarantee 9 excepts raw `/v1/hold` and `Attach`, and the clients that must survive a step of any length.",
-    ),
-    Exemption(
-        ("holder_frozen",),
-        lambda way: way.has(Trait.AGENT_GRANTS),
-        "Guarantee 9 excepts the locks that an agent renews for a stopped process.",
     ),
     Exemption(
         ("router_silent_during_wait", "cancel_during_grant"),

@@ -23,6 +23,7 @@ KEPT_TTL_S = 7
 """The TTL of locks that must outlast an outage."""
 ABANDONED_TTL_S = 10
 """The TTL of locks that must pass on within twice their TTL. It leaves room for the delays of a busy machine."""
+DAY_S = 24 * 3600
 SILENT_ROUTER_S = 30
 """The time within which a waiter must leave a silent router."""
 STREAM_START_S = 2
@@ -229,7 +230,77 @@ async def end_session_elsewhere(case: Case) -> None:
     await case.loses(holder, time.monotonic())
 
 
+@scenario(7)
+async def end_session_with_many_locks(case: Case) -> None:
+    """The loss names the locks of all groups. The end of the session's block releases them, long before their TTL."""
+    holder = await case.hold("--variant", "session_block")
+    rival = case.rival()
+    await case.client.end_session((await case.holder_at_service()).session)
+    ended = await holder.reported("ended")
+    await check_passes_on(rival, ended.at, PATIENCE_S)
+    unnamed = holder.first("unnamed").details[0]
+    assert unnamed == "0", f"the loss must name all locks, but {unnamed} are missing"
+
+
 # The holder's own program.
+
+
+@scenario(8, ttl_s=DAY_S)
+async def idle_for_two_days(case: Case) -> None:
+    """A healthy holder never checks its lock. The service's clock stands still, so only the holder can see a loss."""
+    await case.stage.together("the holders get a shifted clock", case.stage.use_shifted_clock)
+    if case.way.has(Trait.AGENT):
+        await case.use_own_agent()
+    holder = await case.hold("--variant", "idle")
+    case.rival()
+    for _ in range(8):
+        await case.stage.together("seven hours pass", lambda: case.stage.shift_clock(7))
+        await asyncio.sleep(STREAM_START_S)
+    await holder.finish()
+
+
+@scenario(8, ttl_s=KEPT_TTL_S)
+async def long_call(case: Case) -> None:
+    """No Python code runs in the holder for twice its TTL. The agent does not take it for a stopped process."""
+    holder = await case.hold("--variant", "long_call")
+    case.rival()
+    await holder.reported("returned", case.patience_s)
+    await holder.finish()
+
+
+@scenario()
+async def release_after_failed_acquire(case: Case) -> None:
+    """Another thread or task gives up waiting for the holder's lock object, and then calls ``release()``."""
+    holder = await case.hold("--variant", "failed_acquire")
+    case.rival()
+    result = (await holder.reported("released")).details[0]
+    assert result == "not-held", f"the release must fail with 'not-held', got {result!r}"
+    assert (await case.holder_at_service()).token == holder.token
+    await holder.finish()
+
+
+@scenario()
+async def late_pool_job(case: Case) -> None:
+    """A pool job outlives its block. It must not get the token of the next block on the same lock object."""
+    holder = await case.hold("--variant", "late_job")
+    result = (await holder.reported("read")).details[0]
+    assert result != str(holder.token), "the job got the next holder's token"
+    await holder.finish()
+
+
+@scenario()
+async def close_after_passing_on(case: Case) -> None:
+    """A worker has renewed a lock by its LockID. The lock outlasts the sender's client, until the worker's release."""
+    holder = await case.hold("--variant", "pass_on")
+    lock_id = (await holder.reported("passed")).details[0]
+    await case.client.renew(lock_id, ttl=case.ttl_s)
+    await holder.finish()
+    await holder.exit()
+    assert await case.client.check(lock_id), "the worker's lock has ended with the sender's client"
+    rival = case.rival()
+    await case.has_waiters(1)
+    await case.client.release(lock_id)
+    await check_passes_on(rival, time.monotonic(), PATIENCE_S)
 
 
 @scenario(7)
@@ -248,6 +319,16 @@ async def holder_paused(case: Case) -> None:
     holder = await case.hold()
     holder.send(signal.SIGSTOP)
     await case.thief().granted(case.patience_s)
+    holder.send(signal.SIGCONT)
+    await case.loses(holder, time.monotonic())
+
+
+@scenario(7, 9, ttl_s=ABANDONED_TTL_S)
+async def holder_paused_too_long(case: Case) -> None:
+    """The lock of a paused process passes on without a steal. The process learns of that when it continues."""
+    holder, rival = await hold_before_rival(case)
+    holder.send(signal.SIGSTOP)
+    await check_passes_on(rival, time.monotonic(), 2 * case.ttl_s)
     holder.send(signal.SIGCONT)
     await case.loses(holder, time.monotonic())
 

@@ -8,6 +8,7 @@ import inspect
 import os
 import signal
 import ssl
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -96,6 +97,7 @@ class Stage:
         self.faults = Timeline("stage", 0)
         self.starting = asyncio.Semaphore(STARTS_MAX)
         self.longest_fault_s = 0.0
+        self._shift = folder / "shift"
         self._cases = cases
         self._waiting: list[asyncio.Future] = []
         self._arrival = asyncio.Event()
@@ -159,6 +161,14 @@ class Stage:
         self.longest_fault_s = max(self.longest_fault_s, time.monotonic() - began_at)
         for done in waiting:
             done.set_result(time.monotonic())
+
+    def use_shifted_clock(self) -> None:
+        """Give the Python holders and agents that start from now on a clock that :meth:`shift_clock` moves."""
+        self._shift.touch()
+        self.prefix = [sys.executable, "-m", "tests.system.holders.programs.shifted_clock", str(self._shift)]
+
+    def shift_clock(self, hours: int) -> None:
+        os.truncate(self._shift, self._shift.stat().st_size + hours)
 
     async def restart_router(self, number: signal.Signals) -> None:
         def restart() -> None:

@@ -16,9 +16,9 @@ from concurrent.futures import ThreadPoolExecutor
 import holdfast
 import holdfast.sync
 from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_of_input, parser, report
+from tests.system.holders.programs.sdk_variants import OTHER_NAMES, TaskVariants, ThreadVariants, token_of
 
 TIMEOUT_S = 15
-OTHER_NAMES = [f"other/{number}" for number in range(20)]
 WINDOW_S = 0.2
 """The window of ``once``. It is shorter than any run, so that every caller is due."""
 SIGNALS_S = 3
@@ -49,7 +49,7 @@ def make_lock(client, session, options):
 
 
 def report_grant(lock, options):
-    report("granted", lock.tokens[options.name] if options.kind == "lock_all" else lock.token)
+    report("granted", token_of(lock, options))
 
 
 def check_held(lock):
@@ -148,6 +148,9 @@ async def run_tasks(options):
                     assert earlier.held_by == held_by
                     await earlier.release()
             lock = make_lock(client, session, options)
+            if options.variant:
+                await getattr(TaskVariants(client, session, lock, options), options.variant)()
+                return
             async with await lose_in_task(lock, options) if options.late_block else lock as lock:
                 await work_in_task(lock, options)
 
@@ -225,8 +228,11 @@ def run_threads(options):
             if earlier := client.try_lock(options.name, ttl=options.ttl):
                 earlier.release()
         lock = make_lock(client, session, options)
-        with lose_in_thread(lock, options) if options.late_block else lock as lock:
-            work_in_thread(lock, options)
+        if options.variant:
+            getattr(ThreadVariants(client, session, lock, options), options.variant)()
+        else:
+            with lose_in_thread(lock, options) if options.late_block else lock as lock:
+                work_in_thread(lock, options)
     await_end_of_input()
     client.close()
 
@@ -236,6 +242,7 @@ def main():
     arguments.add_argument("--kind", required=True)
     arguments.add_argument("--max-duration", type=float, help="also hang after the loss, until the work is ended")
     arguments.add_argument("--late-block", action="store_true", help="enter the block when its grant is already lost")
+    arguments.add_argument("--variant", help="run this program of sdk_variants instead of a plain block")
     styles = ("asyncio", "asyncio_held_by_agent", "polls", "listens", "both")
     arguments.add_argument("--style", required=True, choices=styles)
     options = arguments.parse_args()
