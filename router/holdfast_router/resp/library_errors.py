@@ -1,7 +1,7 @@
 """The replies for libraries that would mistake an ordinary error for a result.
 
-None of them closes the connection. After that, phpredis would fail every later command of its client, including the
-renewals of its other locks.
+None of them closes the connection. That would hide the error's text from every client. If phpredis 6 finds its
+connection closed before a reply, it also fails all later commands, including the renewals of its other locks.
 """
 
 from __future__ import annotations
