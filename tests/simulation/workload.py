@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from math import inf
 from typing import TYPE_CHECKING, Literal, Protocol
 
@@ -135,6 +136,8 @@ class Mine:
     def __init__(self, name: str) -> None:
         self.name = name
         self.lock: holdfast.Lock | None = None
+        self.context = Context()
+        """The context of the task's block, without which a shared object gives the checks no token."""
 
     @property
     def held(self) -> bool:
@@ -142,11 +145,11 @@ class Mine:
 
     @property
     def token(self) -> int:
-        return self.lock.token if self.lock is not None else 0
+        return self.context.run(getattr, self.lock, "token") if self.lock is not None else 0
 
     @property
     def id(self) -> str:
-        return self.lock.id if self.lock is not None else ""
+        return self.context.run(getattr, self.lock, "id") if self.lock is not None else ""
 
     def remaining(self) -> float:
         return self.lock.remaining() if self.lock is not None else 0.0
@@ -317,6 +320,7 @@ class SdkWorker:
         ask = self._watch.asks(self._process, mine, terms, f"{self._what} task {number}")
         try:
             async with lock as mine.lock:
+                mine.context = copy_context()
                 ask.granted()
                 self._watch.world.count("state: held by one of several tasks")
                 if _nests(step):
