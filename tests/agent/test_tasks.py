@@ -360,7 +360,7 @@ async def test_blocked_event_loop_loses_its_lock_and_does_not_keep_others_waitin
                 seen.append(lock.held)
             await asyncio.sleep(LONG_S)
 
-    with pytest.raises(LockLost, match=r"event loop was blocked|process was silent"):
+    with pytest.raises(LockLost, match=r"event loop was blocked|suspended or silent"):
         await work()
     assert seen == [False]
 
