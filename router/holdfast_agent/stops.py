@@ -10,8 +10,9 @@ from pathlib import Path, PurePath
 from typing import Final
 
 _STOPPED_STATES: Final = ("T", "t")
-_FREEZER_FUNCTIONS: Final = ("do_freezer_trap", "get_signal")
-"""The kernel function in which cgroup v2 keeps a frozen process, and its caller, into which it may be inlined."""
+_EXITED: Final = "Z"
+_FREEZER_FUNCTIONS: Final = ("__refrigerator", "do_freezer_trap", "get_signal")
+"""The kernel functions in which cgroup v1 and v2 keep a frozen process, and the caller into which v2's is inlined."""
 _V1: Final = "freezer"
 _V2: Final = ""
 """The controllers by which ``/proc/PID/cgroup`` names the two hierarchies that can freeze a process."""
@@ -39,16 +40,24 @@ def freezer_mounts() -> list[FreezerMount]:
 
 def is_stopped(pid: int, mounts: list[FreezerMount]) -> bool:
     """Return whether the process is stopped. The result is False if the kernel does not let the agent tell."""
+    thread = f"/proc/{pid}"
+    if _state_of(thread) == _EXITED:  # The kernel keeps an exited main thread until the other threads have ended.
+        thread = next((each for each in glob.iglob(f"{thread}/task/*") if _state_of(each) != _EXITED), thread)
     return (
-        _read(f"/proc/{pid}/stat").rpartition(") ")[2].startswith(_STOPPED_STATES)
-        or _is_in_frozen_cgroup(pid, mounts)
+        _state_of(thread) in _STOPPED_STATES
+        or _is_in_frozen_cgroup(pid, thread, mounts)
         # A sidecar sees no cgroup but its own. It may read this file if it has the same user as the process.
-        or _read(f"/proc/{pid}/wchan").partition(".")[0] in _FREEZER_FUNCTIONS
+        or _read(f"{thread}/wchan").partition(".")[0] in _FREEZER_FUNCTIONS
     )
 
 
-def _is_in_frozen_cgroup(pid: int, mounts: list[FreezerMount]) -> bool:
-    for line in _read(f"/proc/{pid}/cgroup").split("\n")[:-1]:
+def _state_of(thread: str) -> str:
+    """Return the letter for the state of the thread that has this directory in ``/proc``."""
+    return _read(f"{thread}/stat").rpartition(") ")[2][:1]
+
+
+def _is_in_frozen_cgroup(pid: int, thread: str, mounts: list[FreezerMount]) -> bool:
+    for line in _read(f"{thread}/cgroup").split("\n")[:-1]:
         _, controllers, cgroup = line.split(":", 2)
         for mount in mounts:
             if mount.controller in controllers.split(","):

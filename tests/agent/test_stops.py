@@ -163,13 +163,42 @@ def test_process_under_a_debugger_is_stopped():
 
 
 @contextlib.contextmanager
-def sleeper(cgroup):
-    with subprocess.Popen(["sleep", "600"]) as process:
+def sleeper(cgroup, command=("sleep", "600")):
+    with subprocess.Popen(command) as process:
         try:
             move(process.pid, cgroup)
             yield process.pid
         finally:
             process.kill()
+
+
+@contextlib.contextmanager
+def without_main_thread(cgroup=None):
+    program = (
+        "import ctypes, sys, threading, time; threading.Thread(target=time.sleep, args=[600]).start()\n"
+        "sys.stdin.readline(); ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as process:
+        try:
+            if cgroup:
+                move(process.pid, cgroup)
+            process.stdin.close()
+            wait_until(lambda: ") Z " in Path(f"/proc/{process.pid}/stat").read_text(), "the main thread to exit", 30)
+            assert not is_stopped(process.pid, freezer_mounts())
+            yield process.pid
+        finally:
+            process.kill()
+
+
+def test_process_whose_main_thread_has_exited_is_seen_to_stop():
+    with without_main_thread() as pid, stopped(pid):
+        wait_until(lambda: is_stopped(pid, []), "the stop to show", 10)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_process_whose_main_thread_has_exited_is_seen_to_freeze(version):
+    with own_cgroup(version) as top, without_main_thread(top) as pid, frozen(version, top):
+        wait_until(lambda: is_stopped(pid, freezer_mounts()), "the freeze to show", 10)
 
 
 @needs("unshare", namespaces)
@@ -188,9 +217,11 @@ def test_agent_in_a_container_finds_a_frozen_cgroup_in_the_hosts_mount(version):
             assert subprocess.check_output(command, text=True, timeout=60) == "True False\n"
 
 
-@needs(freezer("v2"))
-def test_sidecar_without_the_hosts_cgroups_sees_a_frozen_process_of_its_user():
-    with own_cgroup("v2") as top, sleeper(top) as pid:
+@pytest.mark.parametrize("version", VERSIONS)
+def test_sidecar_without_the_hosts_cgroups_sees_a_frozen_process_of_its_user(version):
+    # Since Linux 6.1, cgroup v1 freezes most sleeping threads where they are, which does not show.
+    command = ("sh", "-c", "while :; do :; done") if version == "v1" else ("sleep", "600")
+    with own_cgroup(version) as top, sleeper(top, command) as pid:
         assert not is_stopped(pid, [])
-        with frozen("v2", top):
+        with frozen(version, top):
             wait_until(lambda: is_stopped(pid, []), "the freeze to show", 10)
