@@ -14,7 +14,7 @@ from holdfast_common.protocol.frames import encode
 from tests.sdk.world import World
 
 from .machine import A, Machine, Wire, after_a_crash, came_back, held, reloaded
-from .program import TTL_MS, Program
+from .program import TICK_MS, TTL_MS, Program
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -151,6 +151,22 @@ def test_continued_program_keeps_its_lock_or_sees_the_loss(listens, ttls, state)
     program.pass_time(2 * TTL_MS)  # Its timer's request must suffice to resume the renewals.
     assert hold.state is state
     assert program.is_held(hold) is (state is HELD)
+
+
+def test_timer_keeps_requesting_deadlines_after_one_that_was_about_to_pass():
+    # The agent would take a program whose timer has given up for stopped, and end its lock a day later.
+    program = Program()
+    hold = program.acquire()
+    program.agent.processes["program"].set_stopped(True)
+    program.pass_time(TTL_MS - 10 * TICK_MS, is_stopped=True)
+    program.world.pass_time(hold.deadline_ms - program.clock() - 20)
+    program.core.advance()
+    program.start(program.background.pop()())
+    assert 0 < hold.deadline_ms - program.clock() <= 20
+    program.world.pass_time(15, grain_ms=1)
+    program.pass_time(2 * TTL_MS)
+    assert hold.deadline_ms > program.clock()
+    assert program.is_held(hold)
 
 
 def test_kernel_is_not_asked_about_a_process_whose_timer_runs():
