@@ -65,7 +65,7 @@ class ReentrantLock(Nesting, Lock):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        acquire, grant = self._acquires.acquire_to_exit()
+        acquire, grant = self._acquires.acquire_to_exit(self._ownership)
         self._remove_acquire(acquire, grant)
         if not grant.acquires:
             await grant.lock.__aexit__(exc_type, exc, traceback)

@@ -89,7 +89,7 @@ class ReentrantLock(Nesting, Lock):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        acquire, grant = self._acquires.acquire_to_exit()
+        acquire, grant = self._acquires.acquire_to_exit(self._ownership)
         try:
             acquire.statement = None
             if self._remove_acquire(acquire, grant):

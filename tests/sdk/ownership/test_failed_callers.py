@@ -13,7 +13,7 @@ import pytest
 
 import holdfast
 import holdfast.sync
-from tests.sdk.ownership.callers import KINDS, Interleaving, in_thread
+from tests.sdk.ownership.callers import KINDS, LOCKS, RECIPES, Interleaving, in_thread
 from tests.sdk.programs import GEVENT, output_at
 
 FAILURES = (holdfast.HoldfastError, TimeoutError)
@@ -128,6 +128,83 @@ async def test_failed_task_cannot_end_the_holders_grant(holdfast_sim, kind, endi
         await asyncio.create_task(fail(attempt))
         assert await lock.owned()
     await lock.release()
+
+
+@pytest.mark.parametrize("holder", ["block", "acquire"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_failed_thread_cannot_leave_the_holders_block(holdfast_sync_sim, kind, holder):
+    def fail():
+        with contextlib.suppress(*FAILURES):
+            lock.__enter__()
+        with contextlib.suppress(holdfast.NotHeld) if kind in RECIPES else pytest.raises(holdfast.NotHeld):
+            lock.__exit__(None, None, None)
+
+    lock = KINDS[kind](holdfast.sync.connect())
+    with lock if holder == "block" else contextlib.nullcontext(lock.acquire()):
+        in_thread(fail)
+        assert view(lock) == {True}
+        lock.release()
+
+
+@pytest.mark.parametrize("holder", ["block", "acquire"])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_failed_task_cannot_leave_the_holders_block(holdfast_sim, kind, holder):
+    async def fail():
+        with contextlib.suppress(*FAILURES):
+            await lock.__aenter__()
+        with contextlib.suppress(holdfast.NotHeld) if kind in RECIPES else pytest.raises(holdfast.NotHeld):
+            await lock.__aexit__(None, None, None)
+
+    lock = KINDS[kind](await holdfast.connect())
+    async with lock if holder == "block" else contextlib.nullcontext(await asyncio.shield(lock.acquire())):
+        await asyncio.gather(fail())
+        assert await lock.owned()
+        await lock.release()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_failed_thread_ends_the_block_of_a_generator_that_it_resumes(holdfast_sync_sim, kind):
+    def hold():
+        with lock:
+            yield
+
+    def fail_and_resume():
+        with contextlib.suppress(*FAILURES):
+            lock.acquire()
+        next(generator, None)
+
+    lock, generator = KINDS[kind](holdfast.sync.connect()), hold()
+    next(generator)
+    in_thread(fail_and_resume)
+    assert not lock.locked()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_failed_task_ends_the_block_of_a_generator_that_it_resumes(holdfast_sim, kind):
+    async def hold():
+        async with lock:
+            yield
+
+    async def fail_and_resume():
+        with contextlib.suppress(*FAILURES):
+            await lock.acquire()
+        await anext(generator, None)
+
+    lock, generator = KINDS[kind](await holdfast.connect()), hold()
+    await anext(generator)
+    await asyncio.gather(fail_and_resume())
+    assert not await lock.locked()
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_failed_task_leaves_a_block_that_a_helper_has_entered_for_it(holdfast_sim, kind):
+    client = await holdfast.connect()
+    lock = LOCKS[kind](client)
+    async with client.lock("a"):
+        assert not await lock.acquire(blocking=False)
+    async with contextlib.AsyncExitStack() as stack:
+        await asyncio.shield(stack.enter_async_context(lock))
+    assert not await lock.locked()
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
