@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -17,6 +18,7 @@ import holdfast.sync
 from holdfast._transport import dialer, dialing
 from holdfast._transport.url import parse_url
 from holdfast.core import _stalls
+from holdfast.core.client_number import UNUSED_MS
 from holdfast_agent.server import AgentServer
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import encode
@@ -41,7 +43,7 @@ class Routers(Service):
         if fault == "silent" or (fault == "cut off" and kind in (Msg.OPS, Msg.READ)):
             return
         if kind == Msg.PING:
-            connection.send(Msg.PONG, 0, 0, encode({"cut off": GROUPS, "no meta": [META_GROUP]}.get(fault, [])))
+            connection.send(Msg.PONG, 0, request, encode({"cut off": GROUPS, "no meta": [META_GROUP]}.get(fault, [])))
         elif fault == "no meta" and kind == Msg.OPS:
             connection.send(Msg.REFUSED, group, request, encode(NO_NEW_WORK))
         else:
@@ -101,6 +103,35 @@ async def test_client_moves_to_the_router_that_serves_and_returns(routers, kind,
         routers.fault = ""
         await until(lambda: is_at(0) and len(routers.connections) == 1, 30)
         assert all(lock.held for lock in locks)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["asyncio", "threads", "tunnel", "agent"])
+async def test_pausing_client_keeps_its_number_until_it_leaves_a_silent_router(routers, kind, tmp_path, monkeypatch):
+    skipped_s, read_clock = 0.0, time.clock_gettime
+    monkeypatch.setattr(time, "clock_gettime", lambda key: read_clock(key) + skipped_s * (key == time.CLOCK_REALTIME))
+    url = f"{routers.url}?order=fixed"
+    async with contextlib.AsyncExitStack() as stack:
+        if kind in ("tunnel", "agent"):
+            url = await stack.enter_async_context(agent_for(url, tmp_path / "a"))
+        if kind in ("threads", "agent"):
+            client = await asyncio.to_thread(holdfast.sync.connect, url, KEY, timeout=30)
+            stack.push_async_callback(asyncio.to_thread, client.close)
+        else:
+            client = await stack.enter_async_context(holdfast.connect(url, KEY, timeout=30))
+
+        records = []
+        for index, routers.fault in enumerate(["", "", "", "silent"]):
+            lock = client.lock(f"{{a}}{index}")
+            if isinstance(lock, holdfast.Lock):
+                await lock.acquire()
+                await lock.release()
+            else:
+                await asyncio.to_thread(lambda lock=lock: (lock.acquire(), lock.release()))
+            await until(lambda: routers.counts()["held"] == 0, 30)
+            records.append(routers.counts()["clients"])
+            skipped_s += UNUSED_MS / 1000 + 1
+        assert records == [1, 1, 1, 2]
 
 
 async def test_admin_client_does_not_wait_for_silent_routers(routers: Routers) -> None:

@@ -144,19 +144,25 @@ class Machine:
         return link
 
     def _notice_new_numbers(self, link: KeyTransport) -> None:
-        core, flush = link.core, link.core.flush
+        """Notice when the agent replaces a number from an earlier connection. It has no reason to replace another."""
+        core, start, flush = link.core, link.core.start, link.core.flush
+        earlier: dict[GroupClient, int] = {}
+
+        def note_and_start(*arguments: Any) -> None:
+            earlier.update({group: group.writes.client for group in core.groups.values()})
+            start(*arguments)
 
         def flush_and_compare() -> None:
-            old = {group: group.writes.client for group in core.groups.values() if group.writes.has_old_number}
+            old = [group for group in earlier if group.writes.client == earlier[group] and group.writes.has_old_number]
             flush()
-            for group, number in old.items():
-                if group.writes.client != number:
+            for group in old:
+                if group.writes.client != earlier[group]:
                     self._excuse_expired(link, group)
 
-        core.flush = flush_and_compare
+        core.start, core.flush = note_and_start, flush_and_compare
 
     def _excuse_expired(self, link: KeyTransport, group: GroupClient) -> None:
-        """Exempt the expired locks that an agent leaves behind when it takes itself for a restored copy."""
+        """Exempt the expired locks that an agent leaves behind when it must take itself for a restored copy."""
         core = link.core
         for caller in group.writes.callers():
             if isinstance(caller, _BackgroundOperation) and caller._kind == Kind.RELEASE:

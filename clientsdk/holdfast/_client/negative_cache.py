@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast._client.info import LockInfo
+from holdfast.core.base_hold import HELD
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter, complete, fail
@@ -65,7 +66,10 @@ class NegativeCache:
         entry = self._entries.get(name)
         if entry is not None and not entry.waiters:
             del self._entries[name]
-            entry.hold.cancel_or_release()
+            if entry.hold.state is HELD:
+                # Unlike an ordinary release, this one lets a restored copy of the process take a new client number.
+                entry.hold.disown()
+                entry.hold.release_grant()
 
     def forget(self, entry: _Entry) -> None:
         if self._entries.get(entry.hold.name) is entry:

@@ -2,7 +2,8 @@
 
 A group identifies a write by its client number and sequence number. Copies of a process that are restored from one
 memory snapshot have the same numbers, so the group would answer one copy's write with the response to another's. A copy
-cannot detect its restore, so every client drops a number that it has not used for a while and no longer needs.
+cannot detect its restore, but only one copy can own a connection. So a client drops a number that it has not used for a
+while and no longer needs, unless the router still responds on the connection on which the client took it.
 """
 
 from __future__ import annotations
@@ -15,8 +16,11 @@ from .batch import OperationCaller
 from .runtime import Runtime
 
 UNUSED_MS: Final = 30_000.0
-"""The time after which an unused client number or session id is replaced. A restored copy's lease clock may not have
-advanced, so this is measured by the wall clock."""
+"""The time after which copies may share an unused client number or session id. A restored copy's lease clock may not
+have advanced, so this is measured by the wall clock."""
+SEQS_LEFT_TO_COPIES: Final = 1 << 16
+"""The sequence numbers that a client skips when it keeps an old number. Until their first new work, its copies use them
+to release expired locks, and an acquire must not get the response to such a release."""
 RENEWED_GRANTS_MAX: Final = 16
 _OPENING_KINDS: Final = bytes((Kind.ACQUIRE, Kind.CLAIM, Kind.OPEN))
 
