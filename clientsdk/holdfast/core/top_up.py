@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from .lease import DRIFT, Lease
+from .lease import DRIFT, RENEWALS_PER_TTL, Lease
 
 USED_FRACTION_MAX: Final = 0.05
 """The fraction of the TTL that a wait may use up without a top-up."""
@@ -18,6 +18,11 @@ TOP_UP_MS_MAX: Final = 1000.0
 def is_shortened(left_ms: float, ttl_ms: int) -> bool:
     """Return whether a lease with ``left_ms`` to go is still valid, but needs a top-up."""
     return 0 < left_ms < ttl_ms * (1 - DRIFT - USED_FRACTION_MAX)
+
+
+def is_mostly_used(lease: Lease) -> bool:
+    """Return whether a new lease has arrived with less than a third of its time, too little to rely on a renewal."""
+    return lease.until_ms - lease.group.runtime.clock() < (lease.until_ms - lease.renewed_ms) / RENEWALS_PER_TTL
 
 
 def top_up_limit_ms(left_ms: float) -> float:

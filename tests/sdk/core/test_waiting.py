@@ -170,7 +170,7 @@ def test_wait_times_out_while_disconnected(world: World, peer: Peer, other: Peer
     world.settle()
     peer.cut()
     world.pass_time(1600)
-    assert isinstance(promise.error, LockTimeout)
+    assert isinstance(promise.error, Unavailable)
 
 
 @pytest.mark.parametrize("ttl_ms", [1000, 60_000], ids=["its lease ends first", "its lease lives on"])
@@ -324,7 +324,7 @@ def test_waiter_whose_lease_expires_as_its_wait_ends_releases_a_later_grant(
     peer.cut()
     first.release()
     world.pass_time(830)
-    assert isinstance(promise.error, LockTimeout)
+    assert isinstance(promise.error, Unavailable)
     assert not promise.error.holder_token
     assert world.counts()["held"] == 1
     peer.connect()

@@ -107,6 +107,9 @@ class Dialer(Protocol):
     def has_routers(self) -> bool:
         """Whether the client can fall back to routers when there is no agent, instead of waiting for one."""
 
+    def is_there(self) -> bool:
+        """Return whether an agent listens on the socket."""
+
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
         """Open a connection. Raise ``BlockingIOError`` if the agent's backlog is full."""
 
