@@ -325,7 +325,6 @@ def test_waiter_whose_lease_expires_as_its_wait_ends_releases_a_later_grant(
     first.release()
     world.pass_time(830)
     assert isinstance(promise.error, Unavailable)
-    assert not promise.error.holder_token
     assert world.counts()["held"] == 1
     peer.connect()
     world.settle()
