@@ -58,7 +58,7 @@ SAVED = {
     "hand-over-rejected-in-outage": "a reclaimed lock is handed over although an outage rejects the first attempt",
     "outage-outlasts-ttl-of-release": "a release frees a renewed lock although an outage outlasts its TTL",
     "hand-over-ends-before-release": "a release reaches the next agent although an earlier hand-over has finished",
-    "locks-expire-before-number-changes": "locks that a long jump of the agent's clock ends may last for their lease",
+    "locks-expire-before-number-changes": "an agent keeps its number across a long jump of its clock, and frees locks",
     "agent-stops-between-hand-over-attempts": "a stopping agent still sends a hand-over that an outage has rejected",
     "agent-stops-between-checks": "a stopping agent waits for the check that precedes the release of a lost lock",
     "stolen-before-reclaim": "a lock that was stolen before its reclaim may stay busy after its release",
