@@ -16,11 +16,15 @@ from tests.system.released.checkout import RELEASE_0_11
 
 from .tree import SetupError, build_tree, verify_tree
 
+REDIS_PAGE = "tests/system/integration/manual/test_redis_page.py"
 EXAMPLE_TESTS = (
     "tests/system/integration/manual",
     "--ignore=tests/system/integration/manual/test_by_hand.py",  # It runs no example, and imports a private name.
     # That page is for contributors, and its commands run the release's simulator.
     "--deselect=tests/system/integration/manual/test_readme.py::test_commands_on_testing_page_exist",
+    # These expect Symfony's flaw and the text of its errors with Predis. The changelog lists both changes.
+    f"--deselect={REDIS_PAGE}::test_symfony_grants_no_held_lock_in_an_outage_unless_it_has_the_plain_url",
+    f"--deselect={REDIS_PAGE}::test_php_library_throws_for_a_refusal[symfony-predis]",
     "tests/system/integration/commands/test_pipelines.py::test_ci_job_of_the_guide_deploys_under_the_lock",
     "tests/system/integration/commands/test_tenant_apply.py::test_example_in_the_manual_runs_as_written",
     "tests/system/integration/commands/test_tenant_apply.py::test_own_plan_of_the_manual_sets_its_tenants_and_follows_edits",
