@@ -99,9 +99,9 @@ async def _takes_any_answer(*arguments: Any, **more: Any) -> list[Answer]:
     return [(int(Status.OK), token, detail) for _, token, detail in await request_each(*arguments, **more)]
 
 
-async def _acquires_shared(self: RecipeGrant, limit: WaitLimit) -> None:
+async def _acquires_shared(self: RecipeGrant, *arguments: Any) -> None:
     self.options = replace(self.options or Options(), mode=int(Mode.SHARED))
-    await RecipeGrant.acquire_by_name(self, limit)
+    await RecipeGrant.acquire_by_name(self, *arguments)
 
 
 def _without_tree(name: str, options: Options | None) -> Options | None:

@@ -47,6 +47,11 @@ class WaitLimit:
         self.is_nonblocking = wait_ms == 0
 
     @property
+    def end_ms(self) -> float:
+        """The end of the wait on the core's clock, or infinity if the caller has given none."""
+        return self._until_ms
+
+    @property
     def is_over(self) -> bool:
         return self._clock() >= self._until_ms
 
@@ -83,8 +88,8 @@ class Acquirer(Protocol):
     @property
     def hold(self) -> Hold: ...
 
-    async def acquire_by_name(self, limit: WaitLimit) -> None:
-        """Acquire ``name`` in a new ``hold``."""
+    async def acquire_by_name(self, limit: WaitLimit, wait_end_ms: float = 0.0) -> None:
+        """Acquire ``name`` in a new ``hold``. With ``wait_end_ms``, wait out an outage only until then."""
 
     def adopt(self, hold: Hold) -> None:
         """Make a hold that an attempt has acquired the ``hold``."""
@@ -95,6 +100,14 @@ class Acquirer(Protocol):
 
 def new_hold(acquirer: Acquirer, name: str, wait_ms: int) -> Hold:
     return Hold(acquirer.transport.core, name, acquirer.ttl_ms, wait_ms, acquirer.options, None, True)
+
+
+async def connect(transport: StepTransport, wait_end_ms: float) -> None:
+    """Wait for a connection until ``wait_end_ms``, and at least for the client's timeout."""
+    core = transport.core
+    if not core.ready:
+        left_ms = wait_end_ms - core.clock()
+        await transport.ready(left_ms / 1000 if left_ms > core.timeout_ms else inf)
 
 
 def names_of(names: Iterable[str]) -> list[str]:

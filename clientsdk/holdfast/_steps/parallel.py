@@ -18,7 +18,7 @@ from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_cha
 from holdfast_common.protocol.frames import Kind, Options, Reason, Status
 from holdfast_common.protocol.limits import OPERATIONS_PER_BATCH_MAX
 
-from .base import StepTransport
+from .base import StepTransport, connect
 
 T = TypeVar("T")
 
@@ -138,15 +138,16 @@ async def request_each(
     ttl_ms: int = 0,
     options: Options | None = None,
     wait_ms: int = 0,
+    wait_end_ms: float = 0.0,
 ) -> list[Answer]:
     """Send the same operation for each name, one batch at a time, and return the responses. Raise the first rejection.
 
     Once some names have succeeded, throttled operations are retried here, because a caller that started over would be
-    throttled at the same point again. Until then, they are retried for ``wait_ms``.
+    throttled at the same point again. Until then, they are retried for ``wait_ms``. The operations wait out an outage
+    until ``wait_end_ms``.
     """
     core, parallel = transport.core, Parallel(transport)
-    if not core.ready:
-        await transport.ready()
+    await connect(transport, wait_end_ms)
     core.check_open()
     for name in names:
         core.check_permission(kind, name, options)
@@ -172,6 +173,7 @@ async def request_each(
                     ttl_ms=ttl_ms,
                     lease=lease,
                     trace=parallel.trace,
+                    wait_end_ms=wait_end_ms,
                 )
                 parallel.trace = None  # only the first operation carries the trace context
             for name, call in calls:

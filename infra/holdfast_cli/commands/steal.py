@@ -10,7 +10,7 @@ import typer
 from holdfast_cli.durations import parse_seconds, parse_ttl
 
 from ._parameters import Name, Now, Reason
-from .lock import KILL_AFTER, KillAfter, Owner, SignalCommandOnly, run_under_lock
+from .lock import DEFAULT_WAIT, KILL_AFTER, KillAfter, Owner, SignalCommandOnly, parse_wait, run_under_lock
 
 
 def steal(
@@ -19,7 +19,13 @@ def steal(
     ttl: Annotated[
         str, typer.Option(help="Lease duration: how long the lock stays held if this process dies.")
     ] = "10s",
-    wait: Annotated[str, typer.Option(help="How long to wait for the current holder to stop.")] = "30s",
+    wait: Annotated[
+        str | None,
+        typer.Option(
+            help="How long to wait for the current holder to stop. If given, it also covers an outage of the service.",
+            show_default=DEFAULT_WAIT,
+        ),
+    ] = None,
     reason: Reason = "",
     now: Now = False,
     kill_after: KillAfter = KILL_AFTER,
@@ -30,7 +36,7 @@ def steal(
 
     CMD gets the lock ahead of all waiters. In every other respect this works like 'holdfast lock'.
     """
-    ttl_s, wait_s = parse_seconds(ttl, "--ttl"), parse_seconds(wait, "--wait")
+    ttl_s, wait_s = parse_seconds(ttl, "--ttl"), parse_wait(wait)
     return asyncio.run(
         run_under_lock(
             name,
@@ -42,5 +48,6 @@ def steal(
             parse_seconds(kill_after, "--kill-after"),
             owner,
             signal_command_only,
+            0 if wait is None else wait_s,
         )
     )

@@ -28,6 +28,22 @@ class Wire:
                 return
         self._send(message, group, request, body)
 
+    def cut_off_at(self, kind: Kind, count: int = 1, *, is_applied: bool = False) -> None:
+        """Cut the client off when it sends its ``count``-th operation of this kind, which gets no response."""
+
+        def loses(group: int, kinds: list[Kind]) -> bool:
+            if kind not in kinds or self.count(kind) < count:
+                return False
+            self.loses = lambda *_: False
+            self.link.pending_deliveries.append(self._cut_off)
+            return not is_applied
+
+        self.loses = loses
+
+    def _cut_off(self) -> None:
+        self.link.pending_deliveries.clear()
+        self.link.cut_off()
+
     def count(self, kind: Kind) -> int:
         return sum(batch.count(kind) for batch in self.batches)
 

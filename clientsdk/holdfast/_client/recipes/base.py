@@ -52,6 +52,10 @@ class RecipeGrant(Grant[Any], Generic[Plan]):
 
     # Acquiring.
 
+    async def prepare_transport(self, wait_ms: int | None = None) -> None:
+        """Start connecting. The steps wait for the connection, because that is part of their wait."""
+        self.transport.start()
+
     async def run_acquire(self, wait_ms: int | None = None) -> None:
         self._end_superseded()
         self.hold = new_hold(self, self.name, self.wait_ms if wait_ms is None else wait_ms)
@@ -71,8 +75,9 @@ class RecipeGrant(Grant[Any], Generic[Plan]):
     def _start_duration(self) -> None:
         """Do nothing, because the recipe's remaining steps must not use up the holder's time."""
 
-    async def acquire_by_name(self, limit: WaitLimit) -> None:
+    async def acquire_by_name(self, limit: WaitLimit, wait_end_ms: float = 0.0) -> None:
         self.hold = self._idle_hold()
+        self.hold.wait_end_ms = wait_end_ms
         self.hold.starts_whole = True
         await super().run_acquire(limit.left_ms)
 
