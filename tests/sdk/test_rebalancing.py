@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
+from functools import partial
 from random import Random
 
 import pytest
@@ -74,6 +76,44 @@ async def test_threaded_client_without_locks_times_both_routers(routers, is_slow
         assert first[0].closed != is_slower
     finally:
         await asyncio.to_thread(client.close)
+
+
+@pytest.mark.parametrize("kind", ["asyncio", "threads"])
+async def test_client_that_awaits_a_response_before_its_move_pauses_between_pings(routers, kind, monkeypatch):
+    def withhold_reads(connection, *message):
+        if connection is first and message[0] == Msg.READ and not withheld:
+            withheld.append(message)
+            return
+        if connection is not first and message[0] == Msg.PING:
+            pinged_at.append(time.monotonic())
+        handle(connection, *message)
+
+    monkeypatch.setattr(dialing, "REBALANCE_S", 0.02)
+    monkeypatch.setattr("holdfast.core._stalls.RESULT_TIMEOUT_MS", 60_000.0)
+    monkeypatch.setattr(handover, "RESULT_TIMEOUT_MS", 60_000.0)
+    monkeypatch.setattr(handover, "NEAR_MS", 60_000.0)
+    url, withheld, pinged_at, handle = f"holdfast://127.0.0.1:{routers.ports[0]}", [], [], routers._message
+    monkeypatch.setattr(routers, "_message", withhold_reads)
+    first = None
+    async with contextlib.AsyncExitStack() as stack:
+        if kind == "threads":
+            client = await asyncio.to_thread(holdfast.sync.connect, url, KEY, timeout=30)
+            stack.push_async_callback(asyncio.to_thread, client.close)
+            lock = await asyncio.to_thread(client.lock("a", ttl=600).acquire)
+            get = partial(asyncio.to_thread, client.get)
+        else:
+            client = await stack.enter_async_context(holdfast.connect(url, KEY, timeout=30))
+            lock, get = await client.lock("a", ttl=600).acquire(), client.get
+        (first,) = set(routers.heard.values())
+        reading = asyncio.ensure_future(get("a"))
+        await until(lambda: withheld, 30)
+        first.send(Msg.REBALANCE, 0, 0, b"")
+        await until(lambda: len(pinged_at) > 20, 30)
+        handle(first, *withheld[0])
+        await reading
+        await until(lambda: first.closed, 30)
+        assert lock.held
+    assert pinged_at[20] - pinged_at[0] > 0.2
 
 
 @pytest.mark.parametrize("fault", ["stall", "reset"])

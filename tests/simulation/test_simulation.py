@@ -29,6 +29,7 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "request-in-flight-during-move": "a client that waits to move pauses between its pings to the other router",
     "timers-run-before-their-time": "a direct run of a client's timers leaves no old timer that delays a loss",
     "agent-stops-before-hand-over": "an expired lock is handed over although its agent stops just after the deadline",
     "only-node-moves-while-router-restarts": "a router finds a node through one of several ports of a --join name",

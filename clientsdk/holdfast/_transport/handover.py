@@ -29,6 +29,9 @@ NEAR_MS: Final = 10.0
 """The time that the other router may take beyond ``SLOWER_FACTOR`` times that of the current one."""
 TIMED_ROUNDS: Final = 3
 """The number of rounds whose best times must show that the other router is slower. A single one can be unlucky."""
+PING_DELAY_S: Final = 0.001
+PING_BACKOFF_FACTOR: Final = 1.25
+"""The growth of the delay between pings while requests are in flight. It lengthens that wait by a quarter at most."""
 
 Send = Callable[[int, int, int, bytes], None]
 
@@ -68,6 +71,8 @@ class Handover:
         self._subscriptions = core.subscriptions.copy()
         self._unconfirmed = set(self._subscriptions)
         self._rounds = 0
+        self._needs_ping = False
+        self._ping_delay_s = PING_DELAY_S
         self._watched_groups = _watched_groups(core)
         groups = core.groups_in_use() or {core.rng.choice(core.all_groups()).number}
         self._timed_group = min(self._watched_groups or groups)
@@ -142,12 +147,23 @@ class Handover:
             self._repeat_round()
         elif core.requests_in_flight:
             core.pause_sending(self._until_ms)
-            self._send(Msg.PING, 0, 0, b"")  # The PONG brings the next check, in the thread that owns this connection.
+            self._needs_ping = True
         elif core.subscriptions != self._subscriptions or not is_move_cheap(core):
             raise Unavailable("the watches or the locks have changed")
         else:
             return True
         return False
+
+    def take_ping_delay_s(self) -> float | None:
+        """Return the delay after which the transport must ping the new router, or None if no ping is needed.
+
+        The PONG brings the next check for requests in flight, in the thread that owns the new connection.
+        """
+        if not self._needs_ping:
+            return None
+        self._needs_ping, delay_s = False, self._ping_delay_s
+        self._ping_delay_s *= PING_BACKOFF_FACTOR
+        return delay_s
 
     def on_response(self, request_id: int, body: bytes) -> None:
         """Time a read through the current router, and the ping before it. The result does not matter."""
