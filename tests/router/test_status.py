@@ -80,6 +80,29 @@ async def test_usage_is_read_from_the_leader_or_else_from_the_other_replicas(lea
     assert (sorted(nodes.asked), [each.used[0] for each in usage.values()]) == (asked, held)
 
 
+class DeadNode(OneNode):
+    """The connection to a node that is down, and has the only replicas of groups 1 and 2."""
+
+    def __init__(self):
+        super().__init__()
+        self.silent_since_ms, self.too_old = {}, ()
+
+    async def status(self, node, timeout_s):
+        return None
+
+    def groups_without_majority(self, nodes):
+        return [1, 2]
+
+    def hosts_of(self, groups):
+        return [1]
+
+
+async def test_tenant_learns_only_of_its_own_groups_without_a_majority():
+    status = ClusterStatus(DeadNode(), Peers("router"), lambda: {"address": "r:1"}, groups_seen_by=lambda _: {0, 2})
+    expected = ["node 1 does not respond", "group 2 has no ready leader because it has no majority"]
+    assert (await status.health(7)).troubles == expected
+
+
 async def test_consecutive_requests_get_new_collections_at_a_limited_rate(status):
     clock = asyncio.get_running_loop().time
     began = clock()

@@ -243,14 +243,23 @@ class Refusal(Struct, array_like=True):
     limit: int = 0
     """The limit of that quota."""
 
+    @property
+    def text(self) -> str:
+        """The message for users. That of ``NO_NEW_WORK`` is meant for the SDK, which tries the other routers itself."""
+        return NO_META_TEXT if self == NO_NEW_WORK else self.message
+
     def error(self) -> HoldfastError:
-        return error_from_code(self.code, self.message, self.retry_after_ms, self.quota, self.limit)
+        return error_from_code(self.code, self.text, self.retry_after_ms, self.quota, self.limit)
 
 
+OUTAGE_CAUSES: Final = "the cluster has no majority, or the router is cut off from it"
+NO_META_TEXT: Final = f"this router cannot reach the meta group: {OUTAGE_CAUSES}"
+
+# SDKs compare the message too. Never change it.
 NO_NEW_WORK = Refusal(
     Code.UNAVAILABLE, "this router has lost the meta group and accepts no new work: try another router"
 )
-"""The rejection of new work by a router that has not heard from the meta group. SDKs compare rejections with it."""
+"""The rejection of new work by a router that has not heard from the meta group. It makes an SDK probe others."""
 
 
 class Request(Struct, array_like=True, gc=False):

@@ -15,7 +15,7 @@ import resource
 import socket
 import ssl
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -40,6 +40,7 @@ from holdfast_common.protocol.stream import Connection
 from ._listening import listening_sockets
 from ._proxies import NO_PROXIES, Peer, TrustedProxies, read_header
 from .logs import LogThrottle
+from .wrong_port import interface_of
 
 
 def origin_of(address: str) -> str:
@@ -122,7 +123,7 @@ class ConnectionLimit(AddressLimit):
             self._free_capacity > 0 or count < self._reserved_capacity + self._free_capacity
         )
         if previous is None and not has_room:
-            text = f"this router has no room for more than this tenant's {count} connections: try another router"
+            text = f"this router has no room for more than this tenant's {count} connections: close unused clients"
             raise Overloaded(text, BUSY_RETRY_MS)
         self.leave(address, previous)
         self._adjust_count(tenant, 1)
@@ -450,6 +451,23 @@ class NewConnections:
         connection.keep_alive()
         asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._on_hello_timeout, connection)
         return True
+
+    def check_protocol(self, connection: Connection, users: str, ports: Mapping[str, int] | None = None) -> None:
+        """Refer the client to the right port if its first bytes are of another interface than that of ``users``."""
+        receive = connection.on_data
+
+        def on_first_data(data: bytes) -> None:
+            interface = interface_of(data)
+            if interface is None:
+                connection.on_data = receive
+                connection.data_received(data)
+                return
+            assert connection.transport is not None
+            self.log_refused(host_of(connection), f"a client of {interface.name} connected to the port for {users}")
+            connection.on_data = lambda _: None
+            interface.refuse(connection.transport, data, users, ports)
+
+        connection.on_data = on_first_data
 
     def assign(self, connection: Connection, tenant: int) -> None:
         """Count an authenticated connection for its tenant instead of its address, or raise ``Overloaded``."""

@@ -47,7 +47,7 @@ def test_key_authenticates_with_its_tenant_role_and_prefix(directory: Directory)
 
 def test_directory_without_keys_raises_unavailable_instead_of_unauthenticated(clock: Clock) -> None:
     """A client would give up after Unauthenticated, although another router, or this one later, could serve it."""
-    with pytest.raises(Unavailable, match="another"):
+    with pytest.raises(Unavailable, match="has not reached the meta group"):
         Directory(clock).authenticate(TENANT_KEY, "10.0.0.1")
 
 

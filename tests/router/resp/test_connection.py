@@ -135,10 +135,14 @@ async def test_connection_commands(dial, node):
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-async def test_http_request_runs_nothing(dial, node, key, method, caplog):
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_http_request_runs_nothing(dial, node, key, method, is_first, caplog):
     browser = await dial(None)
+    if not is_first:
+        await browser.call("PING")
     browser.send(f"{method} / HTTP/1.1", "Host: localhost", "", f"AUTH {node.key}", f"SET {key} v", "QUIT")
-    assert (await browser.until_closed()).endswith(b"this port speaks the Redis protocol, not HTTP\r\n")
+    expected = b'"detail":"Use a router\'s port for HTTP' if is_first else b"speaks the Redis protocol, not HTTP\r\n"
+    assert expected in await browser.until_closed()
     assert "refused a caller" in caplog.messages
     assert await (await dial()).call(f"EXISTS {key}") == ":0"
 

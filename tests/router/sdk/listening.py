@@ -32,6 +32,7 @@ class Router:
         self.has_leaders = False
         self.waiting: list[bytes] = []
         self.changing: list[ClientConnection] = []
+        self.awaiting_status: list[ClientConnection] = []
         self.connections: list[Connection] = []
         self.listener = ClientListener(
             directory=self.directory,
@@ -42,12 +43,16 @@ class Router:
             unserved=list,
             on_batch=lambda caller, kind, group, request, body: self.waiting.append(body),
             on_watch=lambda caller, group, request, body: None,
-            on_status=lambda caller, request: None,
+            on_status=lambda caller, request: self._collect_status(caller),
             on_admin=lambda caller, request, body: self._change(caller),
             on_rejected=lambda caller, body: None,
             on_waits=lambda caller, request, body: None,
             on_closed=lambda caller: None,
         )
+
+    def _collect_status(self, caller: ClientConnection) -> None:
+        caller.asked()
+        self.awaiting_status.append(caller)
 
     def _change(self, caller: ClientConnection) -> None:
         caller.admin_changes += 1

@@ -19,7 +19,7 @@ from holdfast_common.protocol.limits import (
     PROTOCOL_VERSION,
     UNACKNOWLEDGED_MS_MAX,
 )
-from holdfast_common.protocol.messages import Hello, Msg, Request, Role, decode_refusal
+from holdfast_common.protocol.messages import NO_NEW_WORK, Hello, Msg, Request, Role, decode_refusal
 from holdfast_common.protocol.stream import pack
 from holdfast_common.servers import connections
 from holdfast_router.sdk import listener
@@ -163,6 +163,29 @@ async def test_router_without_any_leader_rejects_new_clients(router: Router, mon
     router.hears_nothing()
     monkeypatch.setattr(listener, "HOLDER_WAIT_S", 0.05)
     assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
+
+
+async def test_tenant_may_wait_for_the_status_during_an_outage(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "HOLDER_WAIT_S", 0.2)
+    monkeypatch.setattr(listener, "META_WAIT_S", 0.8)
+    router.hears()
+    router.hears_nothing()
+    caller = await router.caller((Msg.HELLO, hello()), (Msg.STATUS, b""))
+    assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
+    assert [each.connection.closed for each in router.awaiting_status] == [False]
+    assert await turned_away(caller) == Code.UNAVAILABLE
+
+
+async def test_unconfirmed_key_of_a_tenant_gets_no_status(router: Router) -> None:
+    router.directory.apply_record(META)
+    assert await turned_away(await router.caller((Msg.HELLO, hello()), (Msg.STATUS, b""))) == Code.UNAVAILABLE
+    assert not router.awaiting_status
+
+
+def test_refusal_of_new_work_is_the_one_that_released_sdks_compare() -> None:
+    released = [Code.UNAVAILABLE, "this router has lost the meta group and accepts no new work: try another router"]
+    assert decode_refusal(encode(released)) == NO_NEW_WORK
+    assert "another router" not in str(NO_NEW_WORK.error())
 
 
 @pytest.fixture

@@ -7,13 +7,16 @@ import socket
 import ssl
 import time
 
+import msgspec
 import pytest
+import redis
 
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.errors import InvalidArgument, NotFound, QuotaExceeded, Unavailable
 from holdfast_cli.program import run_program
+from holdfast_router.http.problem_details import details_of
 
 
 @pytest.fixture(scope="module")
@@ -71,9 +74,19 @@ def test_http_request_on_the_sdk_port_is_told_the_http_port(cluster, trust, meth
         stream.sendall(request)
         with http.client.HTTPResponse(stream, method=method) as response:
             response.begin()
-            status, body = response.status, response.read().decode()
-    text = f"Use port {cluster.http_url.rpartition(':')[2]} for HTTP. This port is for Holdfast's SDKs.\n"
-    assert (status, body) == (400, "" if method == "HEAD" else text)
+            assert (response.status, response.getheader("content-type")) == (400, "application/problem+json")
+            body = response.read()
+    text = f"Use port {cluster.http_url.rpartition(':')[2]} for HTTP. This port is for Holdfast's SDKs."
+    assert body == (b"" if method == "HEAD" else msgspec.json.encode(details_of(InvalidArgument(text))))
+
+
+def test_redis_client_on_the_sdk_port_is_told_the_redis_port(cluster):
+    port = cluster.resp_address.rpartition(":")[2]
+    with (
+        redis.Redis(*cluster.address, password=cluster.api_key, ssl=True, ssl_ca_certs=cluster.authority) as client,
+        pytest.raises(redis.RedisError, match=f"Use port {port} for Redis. This port is for Holdfast's SDKs"),
+    ):
+        client.ping()
 
 
 def test_used_up_quota_starts_with_the_remedy(run):

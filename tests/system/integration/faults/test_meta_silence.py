@@ -168,7 +168,7 @@ async def test_routers_reject_only_new_work_until_the_meta_group_returns(
         for node in (2, 3):
             cluster.kill(node)
         await router.until_stale()
-        with pytest.raises(Unavailable, match="lost the meta group"):
+        with pytest.raises(Unavailable, match="cannot reach the meta group"):
             await client.lock("new").acquire()
         settings = {**os.environ, **cluster.environment, "HOLDFAST_URL": router.url}
         status = await asyncio.to_thread(command, "status", "--json", environment=settings)
