@@ -129,7 +129,7 @@ class SessionLost(HoldfastError):
 class LockTimeout(Rejected, TimeoutError):
     """The lock was not acquired within ``wait``. The caller does not hold it and has left its queue.
 
-    ``holder`` is also ``None`` if the service is down, or if the name itself has no holder, as during a lock delay or
+    ``holder`` is also ``None`` if the service is slow, or if the name itself has no holder, as during a lock delay or
     when a tree lock waits for another name.
 
     Attributes:

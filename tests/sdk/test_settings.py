@@ -282,6 +282,9 @@ async def test_ca_of_local_cluster_is_trusted_unless_environment_overrides_it(
         monkeypatch.setenv("HOLDFAST_CA", str(tmp_path / "another" / "authority.pem"))
         with pytest.raises(Unavailable, match="HOLDFAST_CA"):
             await holdfast.connect(timeout=0.5)
+        async with holdfast.connect(timeout=0.5, lazy=True) as standby:
+            with pytest.raises(Unavailable, match=r"(?s)(?=.*within [0-9.]{1,3} s).*HOLDFAST_CA"):
+                await standby.lock("a", wait=3600).acquire()
     finally:
         await service.stop()
 

@@ -194,8 +194,11 @@ class SdkWorker:
         ask = self._ask(lock, mode, permits)
         try:
             await lock.acquire()
-        except (LockTimeout, Unavailable):
+        except LockTimeout:
             ask.taken_back()
+            raise
+        except Unavailable:
+            ask.unavailable()
             raise
         except (QuotaExceeded, AlreadyHeld, CapacityMismatch):
             ask.rejected()

@@ -79,6 +79,10 @@ class LockLease(Lease):
         """Remove a hold from this lease."""
         raise NotImplementedError
 
+    def start_again(self) -> bool:
+        """Replace a lease that a failure has used up, and repeat its acquires. Return False if that is not possible."""
+        return False
+
     def loss_of(self, token: int, seq: int) -> tuple[Reason, str] | None:
         """Return why ``token`` was lost, if the loss was reported before the response to the acquire ``seq``."""
         return None

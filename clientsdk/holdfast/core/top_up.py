@@ -21,8 +21,8 @@ def is_shortened(left_ms: float, ttl_ms: int) -> bool:
 
 
 def is_mostly_used(lease: Lease) -> bool:
-    """Return whether a new lease has arrived with less than a third of its time, too little to rely on a renewal."""
-    return lease.until_ms - lease.group.runtime.clock() < (lease.until_ms - lease.renewed_ms) / RENEWALS_PER_TTL
+    """Return whether a lease has less than a third of its time left, too little to rely on a renewal."""
+    return lease.until_ms - lease.group.runtime.now_ms < (lease.until_ms - lease.renewed_ms) / RENEWALS_PER_TTL
 
 
 def top_up_limit_ms(left_ms: float) -> float:
