@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 from holdfast.errors import Conflict, LockTimeout, NotDue
+from holdfast_common.protocol.frames import Kind, decode_batch
+from holdfast_common.protocol.messages import Msg, decode_request
 from holdfast_router.operations import recipe_requests as op
 from holdfast_router.operations import recipes
+from holdfast_router.operations.local_transport import TIMEOUT_MS, LocalTransport
 from holdfast_router.operations.requests import Check
 
 HOUR_MS = 3_600_000
@@ -78,3 +81,21 @@ async def test_routers_with_skewed_clocks_start_each_window_once(one, two, monke
     with pytest.raises(Conflict, match="Correct the clock"):
         await run_at(two, -6)
     await run_at(two, 60)
+
+
+async def test_job_starts_if_its_mark_is_accepted_after_the_lease_and_the_timeout(one, two, monkeypatch):
+    send, loop = LocalTransport.send, asyncio.get_running_loop()
+
+    def delay_mark(transport, kind, group, request, body):
+        if kind == Msg.OPS and Kind.MARK in decode_batch(decode_request(body).batch).kinds:
+            monkeypatch.undo()
+            loop.call_later(TIMEOUT_MS / 1000 + 0.5, send, transport, kind, group, request, body)
+        else:
+            send(transport, kind, group, request, body)
+
+    monkeypatch.setattr(LocalTransport, "send", delay_mark)
+    job = op.Once(name="late", every_ms=8000 * HOUR_MS, ttl_ms=2000, wait_ms=60_000)
+    run = await one("once", job, b"l")
+    assert (await two("check", Check(lock_id=run.lock_id))).held
+    with pytest.raises(NotDue):
+        await two("once", job)

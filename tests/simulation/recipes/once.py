@@ -1,12 +1,14 @@
 """Jobs that run once per window, on hosts whose wall clocks differ.
 
 The job must start once per window. With ``retry``, it must run again after a failure, and never after an acknowledged
-success. After the faults, it must run in a new window.
+success. After the faults, it must run in a new window. A daily job whose callers wait out outages must not be skipped by
+all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from math import inf
 
@@ -16,6 +18,10 @@ from tests.simulation.plan import JOBS, SKEW_S, Plan, Step
 from tests.simulation.processes import DRIFT
 from tests.simulation.recipes.program import Program, Recipe
 from tests.simulation.watch import Ask, Watch
+
+DAY_S = 86_400.0
+DAILY_WAIT_S = 900.0
+"""The wait of a daily job. It is longer than the time for which a group remembers a client."""
 
 
 class JobFailed(Exception):
@@ -37,9 +43,22 @@ class Jobs(Recipe):
     def __init__(self, watch: Watch, plan: Plan) -> None:
         super().__init__(watch, plan)
         self._jobs = {name: _Job(*terms) for name, terms in JOBS.items()}
+        self._unfinished: Counter[str] = Counter()
+        """The number of calls of each daily job that have neither returned nor been skipped."""
+
+    async def _run_daily(self, program: Program, step: Step) -> bool:
+        """Run a job with a long window and a long wait. Each second has a new one, so that faults meet its start."""
+        name = f"daily {int(self.world.now)}"
+        self._jobs.setdefault(name, _Job(DAY_S, retry=False))
+        self._unfinished[name] += 1
+        has_run = await self.run(program, replace(step, name=name, wait=DAILY_WAIT_S))
+        self._unfinished[name] -= 1
+        return has_run
 
     async def run(self, program: Program, step: Step) -> bool:
         """Run the job, which fails if ``flag`` is set. Return False if it was not due."""
+        if step.number == 3 and step.name == "job":
+            return await self._run_daily(program, step)
         job, began, wall_s = self._jobs[step.name], self.world.now, program.process.wall_s()
         once = program.client.once(
             step.name, every=job.every, retry=job.retry, ttl=step.ttl, wait=step.wait, metadata=program.who
@@ -88,10 +107,13 @@ class Jobs(Recipe):
     async def when_calm(self, program: Program) -> None:
         """Check that a host whose clock is ahead runs each job in a new window, and reruns a failed job that has
         ``retry``."""
+        for name, unfinished in self._unfinished.items():
+            if not (unfinished or self._jobs[name].started):
+                self.watch.violate("a job that is due runs", f"all callers of {name} were skipped")
         program.application.machine.set_wall(SKEW_S)
-        await asyncio.sleep(max(job.every for job in self._jobs.values()) * (1 + 2 * DRIFT))
-        for name, job in self._jobs.items():
+        await asyncio.sleep(max(every for every, _ in JOBS.values()) * (1 + 2 * DRIFT))
+        for name, (_, retry) in JOBS.items():
             step = Step("run", name, ttl=30.0)
-            for each in (replace(step, flag=True), step) if job.retry else (step,):
+            for each in (replace(step, flag=True), step) if retry else (step,):
                 if not await self.run(self.another(program), each):
                     self.watch.violate("a job that is due runs", f"{name} was skipped in a new window")
