@@ -47,7 +47,9 @@ HOLD_DESCRIPTION: Final = (
 GRANT_DESCRIPTION: Final = (
     f" With `Accept: {GRANT_MEDIA_TYPE}`, the response to a resumable hold is only its grant, and the router does not "
     "renew the lock until you resume it. With `Accept: text/event-stream; heartbeat=1`, a request that has no result "
-    "after 0.5 s gets a stream of comments, followed by its result as a `granted` or `problem` event."
+    "after 0.5 s gets a stream of comments, followed by its result as a `granted` or `problem` event. Such a "
+    "request may wait for 24 hours. If a resumable hold without `max-step` has waited for more than five minutes, its "
+    "grant has an `expires_in_ms` of 0 and its stream ends after two renewals: resume the hold before you use it."
 )
 _EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
 _MAX_STEP: Final = re.compile(r"text/event-stream[^,]{0,64};\s*max-step=([^,;\s]*)", re.IGNORECASE)

@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, UnsetType
 
+from holdfast._util.clock import boottime_ms
 from holdfast.errors import HoldfastError, NotHeld
 from holdfast_common.protocol.errors import InvalidArgument, Overloaded, Unavailable
 from holdfast_common.protocol.limits import BUSY_RETRY_MS, REQUEST_ID_BYTES
@@ -37,6 +38,7 @@ from .endpoints import BatchAnswer, BatchResult
 from .problem_details import details_of
 
 CACHE_TTL_MS: Final = 600_000.0
+"""The time for which a response is kept. It counts from the result, because a request may wait much longer."""
 KEPT_MAX: Final = 100_000
 """The maximum number of cached responses across all tenants. Even at this limit, a tenant with no cached response may
 add one."""
@@ -82,6 +84,7 @@ class _Entry:
         "last_response_ms",
         "response_count",
         "size",
+        "started_ms",
         "task",
         "waiting_clients",
     )
@@ -92,6 +95,7 @@ class _Entry:
         caller."""
         self.fingerprint = fingerprint
         self.task = task
+        self.started_ms = boottime_ms()
         self.cancel_error: HoldfastError | None = None
         """The error to report if the request was cancelled before it had a result."""
         self.waiting_clients = 0
@@ -106,6 +110,10 @@ class _Entry:
         self.response_count = 0
         self.last_response_ms = 0.0
         """The number of attempts that were given the response, and the time when the last one got it."""
+
+    def expiry_ms(self) -> float:
+        """Return when the response that has just become ready expires. The whole seconds of its wait do not count."""
+        return self.caller.arrived_ms + (boottime_ms() - self.started_ms) // 1000 * 1000 + CACHE_TTL_MS
 
     def size_of(self, outcome: _Outcome) -> int:
         self.size = self.size or _size_of(outcome)
@@ -152,8 +160,10 @@ class IdempotencyCache:
     def __init__(self, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
         """Create the cache. ``on_refused`` is called with the tenant of each request for which there is no room."""
         self._on_refused = on_refused
-        self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
-        """The cache entries by request id, in order of arrival."""
+        self._entries: dict[bytes, _Entry] = {}
+        """The cache entries by request id."""
+        self._expiries_ms: OrderedDict[bytes, float] = OrderedDict()
+        """The time at which each cached response expires, earliest first."""
         self._tenants: dict[int, _TenantCache] = {}
         self._cached_bytes = 0
 
@@ -271,6 +281,7 @@ class IdempotencyCache:
         is_cacheable = outcome is not None and _is_cacheable(outcome if isinstance(outcome, HoldfastError) else None)
         size = self._entries[request_id].size_of(outcome) if is_cacheable and outcome is not None else 0
         tenant_cache.in_flight -= 1
+        self._expiries_ms[request_id] = self._entries[request_id].expiry_ms()
         tenant_cache.cached_sizes[request_id] = size
         tenant_cache.cached_bytes += size
         self._cached_bytes += size
@@ -290,6 +301,7 @@ class IdempotencyCache:
 
     def _evict(self, request_id: bytes) -> None:
         """Remove a completed request from the cache."""
+        del self._expiries_ms[request_id]
         tenant = self._entries.pop(request_id).caller.tenant
         tenant_cache = self._tenants[tenant]
         size = tenant_cache.cached_sizes.pop(request_id)
@@ -299,10 +311,9 @@ class IdempotencyCache:
             del self._tenants[tenant]
 
     def _evict_expired(self, now_ms: float) -> None:
-        while self._entries:
-            request_id, oldest = next(iter(self._entries.items()))
-            caller = oldest.caller
-            if now_ms - caller.arrived_ms < CACHE_TTL_MS or request_id not in self._tenants[caller.tenant].cached_sizes:
+        while self._expiries_ms:
+            request_id, expiry_ms = next(iter(self._expiries_ms.items()))
+            if now_ms < expiry_ms:
                 return
             self._evict(request_id)
 

@@ -5,7 +5,7 @@ import java.util.stream.IntStream;
 class Cycles {
     static void cycle(Holdfast holdfast, String name) {
         try {
-            holdfast.hold(name, Duration.ofMinutes(2), Duration.ofMinutes(10)).close();
+            holdfast.hold(name, Duration.ofMinutes(2), Duration.ofMinutes(4)).close();
         } catch (Holdfast.LockLost lost) {
             System.out.println(lost.reason());
         } catch (Exception error) {

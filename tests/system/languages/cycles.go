@@ -11,7 +11,7 @@ import (
 )
 
 func cycle(name string) {
-	options := holdfast.Options{TTL: 2 * time.Minute, Wait: 10 * time.Minute}
+	options := holdfast.Options{TTL: 2 * time.Minute, Wait: 4 * time.Minute}
 	err := holdfast.Client{}.WithLock(context.Background(), name, options, func(*holdfast.Lock) error { return nil })
 	var lost *holdfast.LockLost
 	if errors.As(err, &lost) {

@@ -2,7 +2,7 @@ import { createInterface } from 'node:readline'
 import { Holdfast } from '../../../clientsdk/languages/javascript/holdfast.mjs'
 
 const holdfast = new Holdfast()
-const options = { ttlMs: 120_000, waitMs: 600_000, mayBlock: process.argv.includes('may-block') }
+const options = { ttlMs: 120_000, waitMs: 240_000, mayBlock: process.argv.includes('may-block') }
 
 for await (const line of createInterface({ input: process.stdin })) {
   const [threads, count, name] = line.split(' ')

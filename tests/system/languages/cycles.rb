@@ -8,7 +8,7 @@ $stdin.each_line do |line|
   Array.new(threads.to_i) do |thread|
     Thread.new do
       count.to_i.times do
-        Holdfast.new.hold("#{name}/#{thread}", ttl: 120, wait: 600) { nil }
+        Holdfast.new.hold("#{name}/#{thread}", ttl: 120, wait: 240) { nil }
       rescue Holdfast::Lost => e
         puts e.reason
       end

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -233,8 +235,13 @@ def released_tree(tmp_path_factory):
 
 
 @pytest.mark.long
-def test_client_works_with_the_released_servers(command, released_cluster, name):
-    assert_survives_faults_until_broken(command, released_cluster, name)
+def test_released_router_refuses_a_long_wait_with_an_error_that_names_the_upgrade(command, released_cluster):
+    variables = os.environ | released_cluster.environment
+    done = subprocess.run(
+        [*command, "120", "x"], env=variables, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+    )
+    assert (done.returncode != 0, "held" in done.stdout) == (True, False)
+    assert "too old for this client: upgrade the servers" in done.stdout + done.stderr
 
 
 @pytest.mark.long
@@ -271,13 +278,13 @@ class Scripted(BaseHTTPRequestHandler):
         pass
 
 
-def test_client_honors_retry_after_and_keeps_waiting_across_requests(command, cluster):
+def test_client_honors_retry_after_and_requests_the_rest_of_its_wait(command, cluster):
     with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
         server.requests = []
         server.refusals = [
             (503, json.dumps({"code": "unavailable", "status": 503, "detail": "busy", "retry_after_ms": 400})),
             (502, "<html>Bad Gateway</html>"),
-            (409, json.dumps({"code": "lock-timeout", "status": 409, "detail": "others have it"})),
+            (409, json.dumps({"code": "not-held", "status": 409, "detail": "that grant has ended"})),
         ]
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
@@ -288,7 +295,59 @@ def test_client_honors_retry_after_and_keeps_waiting_across_requests(command, cl
     times, keys, bodies = zip(*server.requests, strict=True)
     assert times[1] - times[0] >= 0.39
     assert keys[0] == keys[1] == keys[2] != keys[3]
-    assert {body["wait_ms"] for body in bodies} == {240_000}
+    assert 600_000 >= bodies[0]["wait_ms"] > bodies[3]["wait_ms"] > 600_000 - 1000 * PATIENCE_S
+
+
+def copy_with_short_limits(folder):
+    """Copy the clients and their programs, with 3 s for the longest request and 1 s for a wait without heartbeats."""
+    for part in ("clientsdk/languages", "tests/system/languages"):
+        shutil.copytree(ROOT / part, folder / part)
+    for path in (folder / "clientsdk/languages").glob("*/[hH]oldfast.*"):
+        text = re.sub(r"\b245\b", "1", re.sub(r"\b245_?000\b", "1000", path.read_text()))
+        text = re.sub(r"\b86_400\b", "3", re.sub(r"\b86_?400_?000\b", "3000", text))
+        path.write_text(text.replace("24 * time.Hour ", "3 * time.Second "))
+    return folder
+
+
+class SilentOnce(Scripted):
+    """Sends nothing in response to the first request, like a proxy that buffers."""
+
+    def _answer(self, status, text):
+        if len(self.server.requests) == 1:
+            self.rfile.read(1)  # until the client hangs up
+        else:
+            super()._answer(status, text)
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_waiter_starts_again_without_heartbeats_and_after_the_longest_request(language, cluster, tmp_path):
+    command = build(language, copy_with_short_limits(tmp_path / "tree"), tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), SilentOnce) as server:
+        server.requests = []
+        server.refusals = 2 * [(409, json.dumps({"code": "lock-timeout", "status": 409, "detail": "others have it"}))]
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with Program([*command, "120", "x"], cluster, f"http://127.0.0.1:{server.server_port}") as program:
+                assert [program.said(), program.said()] == ["held 7", "released"]
+        finally:
+            server.shutdown()
+    times, keys, bodies = zip(*server.requests, strict=True)
+    assert times[1] - times[0] < 3 + 4, "the client has not waited for the result, which is due 5 s after the wait"
+    assert keys[0] == keys[1] != keys[2]
+    assert {body["wait_ms"] for body in bodies} == {3000}
+
+
+def test_grant_that_is_used_up_on_arrival_is_requested_again_before_the_work_starts(command, cluster):
+    grant = {"name": "x", "token": 6, "lock_id": "hf1_x", "secret": "hfh1_x", "expires_in_ms": 0}
+    with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
+        server.requests, server.refusals = [], [(200, f"event: granted\ndata: {json.dumps(grant)}\n\n")]
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            with Program([*command, "120", "x"], cluster, f"http://127.0.0.1:{server.server_port}") as program:
+                assert [program.said(), program.said()] == ["held 7", "released"]
+        finally:
+            server.shutdown()
+    assert server.requests[0][1] == server.requests[1][1]
 
 
 @pytest.mark.parametrize(

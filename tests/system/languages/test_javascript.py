@@ -177,8 +177,30 @@ globalThis.fetch = async (url, request) => {
   Date.now = () => start() + elapsed
   return new Response('{"code": "lock-timeout"}', { status: 409 })
 }
-await holdfast.withLock('patient', { waitMs: 3_600_000 }, () => {})
-assert.deepEqual(waits.slice(0, 4), Array(4).fill(240_000))
+await holdfast.withLock('patient', { waitMs: Infinity }, () => {})
+assert.deepEqual(waits.slice(0, 4), Array(4).fill(86_400_000))
+"""
+    run(program, cluster)
+
+
+def test_recipe_that_was_repeated_during_its_wait_ends_like_any_other_wait(cluster):
+    program = """
+const [send, name] = [fetch, 'repeated-recipe']
+const lock = await holdfast.lock(name)
+const seen = new Set()
+globalThis.fetch = async (url, request) => {
+  if (seen.has(url) || !/campaign|once/.test(url)) return send(url, request)
+  seen.add(url)
+  await sleep(1000)
+  throw new TypeError('the router has restarted')
+}
+const options = { waitMs: 2500, patienceMs: 100 }
+const [run] = await Promise.all([
+  holdfast.once(name, { everyMs: 86_400_000, ...options }, assert.fail),
+  assert.rejects(holdfast.campaign(name, options), { code: 'lock-timeout' }),
+])
+assert.deepEqual(run, { ran: false, running: true })
+await lock.release()
 """
     run(program, cluster)
 
