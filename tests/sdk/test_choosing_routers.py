@@ -107,11 +107,12 @@ async def test_client_moves_to_the_router_that_serves_and_returns(routers, kind,
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["asyncio", "threads", "tunnel", "agent"])
-async def test_pausing_client_keeps_its_number_until_it_leaves_a_silent_router(routers, kind, tmp_path, monkeypatch):
+async def test_pausing_client_keeps_its_number_until_it_leaves_a_silent_router(routers, kind, tmp_path):
     skipped_s, read_clock = 0.0, time.clock_gettime
-    monkeypatch.setattr(time, "clock_gettime", lambda key: read_clock(key) + skipped_s * (key == time.CLOCK_REALTIME))
     url = f"{routers.url}?order=fixed"
     async with contextlib.AsyncExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())  # It must end before the steady clock does.
+        patch.setattr(time, "clock_gettime", lambda key: read_clock(key) + skipped_s * (key == time.CLOCK_REALTIME))
         if kind in ("tunnel", "agent"):
             url = await stack.enter_async_context(agent_for(url, tmp_path / "a"))
         if kind in ("threads", "agent"):
