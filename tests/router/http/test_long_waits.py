@@ -7,8 +7,9 @@ import json
 import pytest
 
 from holdfast._util.clock import boottime_ms
+from holdfast.errors import Unavailable
 from holdfast_router.http import idempotency
-from holdfast_router.operations import service
+from holdfast_router.operations import recipes, service
 from holdfast_router.operations.requests import Acquire, Release
 from tests.router.http.test_hold import event, read_heartbeats
 
@@ -88,3 +89,13 @@ async def test_result_of_a_long_wait_is_kept_for_a_retry(dial, name, grant_after
     caller = await dial()
     post(caller, "claim", name)
     assert (await caller.answer())[2]["token"] == grant["token"]
+
+
+async def test_router_that_is_cut_off_ends_a_campaign_so_that_its_caller_can_move_on(dial, name, monkeypatch):
+    async def fail(*_):
+        raise Unavailable("group 1 did not respond in time")
+
+    monkeypatch.setattr(recipes, "acquire_hold", fail)
+    caller = await dial()
+    post(caller, "campaign", name)
+    assert (await caller.answer())[0] == 503
