@@ -64,7 +64,7 @@ class Batch:
     """Operations that are sent to a group together, stored as columns of equal length.
 
     A batch is sealed (numbered and encoded) when it is first sent. It does not change while any copy may still be
-    applied, so all copies in flight have the same bytes. The only exception is :meth:`void_non_priority`.
+    applied, so all copies in flight have the same bytes. The only exception is :meth:`void`.
     """
 
     __slots__ = (
@@ -196,19 +196,24 @@ class Batch:
         )
 
     def void_non_priority(self, sessions_verified: bool) -> None:
-        """Encode a sealed batch again, with an invalid CANCEL in place of each operation that has no priority.
+        """Void each operation that has no priority."""
+        sent = decode_batch(self.encoded)
+        self.voided_indexes = [
+            index
+            for index, kind in enumerate(sent.kinds)
+            if not is_priority(kind, sent.options.get(index), token=sent.tokens[index], vouched=sessions_verified)
+        ]
+        self.void(self.voided_indexes)
+
+    def void(self, indexes: Sequence[int]) -> None:
+        """Encode a sealed batch again, with an invalid CANCEL in place of the operations at these positions.
 
         A group keeps one response for each sequence number. It returns the original response if an earlier copy was
         applied. Otherwise it returns ``INVALID``, and will never apply an earlier copy.
         """
         sent = decode_batch(self.encoded)
         kinds = bytearray(sent.kinds)
-        self.voided_indexes = [
-            index
-            for index, kind in enumerate(sent.kinds)
-            if not is_priority(kind, sent.options.get(index), token=sent.tokens[index], vouched=sessions_verified)
-        ]
-        for index in self.voided_indexes:
+        for index in indexes:
             kinds[index], sent.names[index] = Kind.CANCEL, ""
             sent.leases[index] = sent.tokens[index] = 0
             sent.options.pop(index, None)

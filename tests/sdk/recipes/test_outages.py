@@ -94,6 +94,18 @@ async def test_outage_that_outlasts_the_window_raises_and_leaves_the_next_window
     assert runs == [start + 60]
 
 
+@pytest.mark.parametrize("wait", [0, 30])
+async def test_mark_of_a_caller_that_has_given_up_is_not_sent_again(sim, client, wire, wait):
+    runs = []
+    wire.cut_off_at(Kind.MARK)
+    task = asyncio.create_task(run_job(client, runs, wait=wait))
+    await sim.advance(60)
+    assert isinstance(task.exception(), holdfast.OutcomeUnknown)
+    await sim.heal(client)
+    await run_job(client, runs)
+    assert len(runs) == 1
+
+
 async def test_wait_for_a_running_job_continues_into_the_next_window(sim, client, other):
     runs, start = [], sim.now.timestamp()
     async with other.once("job", every=60, retry=True):

@@ -1,8 +1,8 @@
 """Jobs that run once per window, on hosts whose wall clocks differ.
 
 The job must start once per window. With ``retry``, it must run again after a failure, and never after an acknowledged
-success. After the faults, it must run in a new window. A daily job whose callers wait out outages must not be skipped by
-all of them.
+success. After the faults, it must run in a new window. A daily job whose callers wait out outages must not be skipped
+by all of them.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def test_given_wait_covers_the_first_connection_and_the_default_does_not(service
             stack.callback(process.kill)
             return process
 
-        waiting = [start(command, "--wait", "2m", *arguments) for command, *arguments in FORMS]
+        waiting = [start(command, "--wait", "20m", *arguments) for command, *arguments in FORMS]
         assert start("lock", *RUN).wait(25) == 69
         for process in waiting:
             assert any("waiting for the service" in line for line in process.stderr)
