@@ -23,7 +23,6 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, UnsetType
 
-from holdfast._util.clock import boottime_ms
 from holdfast.errors import HoldfastError, NotHeld
 from holdfast_common.protocol.errors import InvalidArgument, Overloaded, Unavailable
 from holdfast_common.protocol.limits import BUSY_RETRY_MS, REQUEST_ID_BYTES
@@ -84,7 +83,7 @@ class _Entry:
         "last_response_ms",
         "response_count",
         "size",
-        "started_ms",
+        "started_after_ms",
         "task",
         "waiting_clients",
     )
@@ -95,7 +94,7 @@ class _Entry:
         caller."""
         self.fingerprint = fingerprint
         self.task = task
-        self.started_ms = boottime_ms()
+        self.started_after_ms = caller.elapsed_ms()
         self.cancel_error: HoldfastError | None = None
         """The error to report if the request was cancelled before it had a result."""
         self.waiting_clients = 0
@@ -113,7 +112,8 @@ class _Entry:
 
     def expiry_ms(self) -> float:
         """Return when the response that has just become ready expires. The whole seconds of its wait do not count."""
-        return self.caller.arrived_ms + (boottime_ms() - self.started_ms) // 1000 * 1000 + CACHE_TTL_MS
+        waited_ms = self.caller.elapsed_ms() - self.started_after_ms
+        return self.caller.arrived_ms + waited_ms // 1000 * 1000 + CACHE_TTL_MS
 
     def size_of(self, outcome: _Outcome) -> int:
         self.size = self.size or _size_of(outcome)

@@ -8,8 +8,7 @@ import pytest
 
 from holdfast._util.clock import boottime_ms
 from holdfast.errors import Unavailable
-from holdfast_router.http import idempotency
-from holdfast_router.operations import recipes, service
+from holdfast_router.operations import callers, recipes, service
 from holdfast_router.operations.requests import Acquire, Release
 from tests.router.http.test_hold import event, read_heartbeats
 
@@ -36,7 +35,7 @@ def grant_after_a_day(router, node, name, monkeypatch):
     async def wait(caller, route, **options):
         blocker = await router.operations.acquire(node.caller(router), Acquire(name=name))
         with monkeypatch.context() as patch:
-            for module in (service, idempotency):
+            for module in (service, callers):
                 patch.setattr(module, "boottime_ms", lambda: boottime_ms() - DAY_MS + 60_000)
             post(caller, route, name, **options)
             await read_heartbeats(caller)
