@@ -94,6 +94,25 @@ async def test_outage_that_outlasts_the_window_raises_and_leaves_the_next_window
     assert runs == [start + 60]
 
 
+@pytest.mark.parametrize("wait", [0, 3600, None])
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("kind", [Kind.GET, Kind.ACQUIRE, Kind.MARK])
+@pytest.mark.parametrize("options", [{}, {"retry": True}, {"timezone": "UTC"}], ids=str)
+async def test_outage_within_the_timeout_does_not_move_a_call_to_the_next_window(
+    sim, client, other, wire, options, kind, is_applied, wait
+):
+    runs, start = [], sim.now.timestamp()
+    await sim.advance(59)
+    wire.cut_off_at(kind, is_applied=is_applied)
+    task = asyncio.create_task(run_job(client, runs, every=60, wait=wait, **options))
+    await sim.advance(2)
+    await sim.heal(client)
+    await sim.advance(1)
+    task.result()
+    await run_job(other, runs, every=60, **options)
+    assert runs == [start, start + 60]
+
+
 @pytest.mark.parametrize("wait", [0, 30])
 async def test_mark_of_a_caller_that_has_given_up_is_not_sent_again(sim, client, wire, wait):
     runs = []
@@ -106,11 +125,12 @@ async def test_mark_of_a_caller_that_has_given_up_is_not_sent_again(sim, client,
     assert len(runs) == 1
 
 
-async def test_wait_for_a_running_job_continues_into_the_next_window(sim, client, other):
+@pytest.mark.parametrize("seconds", [61, 100])
+async def test_wait_for_a_running_job_continues_into_the_next_window(sim, client, other, seconds):
     runs, start = [], sim.now.timestamp()
     async with other.once("job", every=60, retry=True):
         task = asyncio.create_task(run_job(client, runs, every=60, retry=True))
-        await sim.advance(70)
+        await sim.advance(seconds)
     await task
     assert runs == [start + 60]
 
