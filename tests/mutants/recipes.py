@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from holdfast._client import factories
 from holdfast._client.recipes import lock_set
+from holdfast._client.recipes import once as once_recipe
 from holdfast._client.recipes.base import RecipeGrant
 from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Leadership, LeadershipGrant, Observing
@@ -114,6 +115,7 @@ def _mutant(name: str, breaks: Promise, apply: Apply) -> Mutant:
 
 
 _FAILURES = "tests/sdk/recipes/test_failures.py"
+_TIMERS = (Selection(("tests/sdk/recipes/test_schedulers.py",)),)
 _TESTS = {
     "once": "test_once.py", "claim": "test_claims.py", "lock_all": "test_lock_set.py", "election": "test_election.py",
     "tree": "test_trees_and_gates.py", "gate": "test_trees_and_gates.py",
@@ -130,6 +132,13 @@ MUTANTS = (
     _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(OnceGrant, "acquire_by_name", _acquires_shared)),
     _mutant(
         "once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(OnceGrant, "cancel_or_release", _nothing)
+    ),
+    Mutant("once: an early call is skipped", Promise.WINDOW, patch(once.JobStart, "_wait_if_early", _skipped), _TIMERS),
+    Mutant(
+        "once: summer time skips a run silently",
+        Promise.WINDOW,
+        patch(once_recipe, "check_skipped_call", _nothing),
+        _TIMERS,
     ),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases)),
     _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token)),

@@ -386,10 +386,12 @@ class Disaster:
             if not await program.passes(gate, lock.token):
                 violate("a gate refuses only old tokens", f"{gate} refused {lock.token} of the restored cluster")
         for job in self._ran:
-            is_forgotten = self._how.rerun_windows and "late" in job
+            is_forgotten = "late" in job and (self._how.rerun_windows or job.endswith("retried"))
             if await program.runs(job) != is_forgotten:
                 rule = "a job that is due runs" if is_forgotten else "a window starts once"
                 violate(rule, f"{job}, after a restore")
+            if await program.runs(job):
+                violate("a window starts once", f"{job}, twice after a restore")
         # A claim waits for ever if its offer was lost.
         claimed: set[str] = set()
         while claimed != set(OFFERS):

@@ -17,9 +17,9 @@ from pathlib import Path
 import holdfast
 from holdfast.cluster import Guardian
 from holdfast.cluster.guardian import Process, kill_all, read_processes, send_signal, with_descendants
-from holdfast_cli.exits import CommandError, Exit
 
 from ._orphans import Orphans, set_subreaper
+from .lookup import start_error
 
 _REAPER = Path(holdfast.__file__).parent / "cli" / "_reaper.py"
 """The reaper program. It must stay at this path, by which the commands of 0.11.0 recognize it."""
@@ -97,7 +97,7 @@ class Job:
         try:
             channel = self._start_reaper(own_group)
         except OSError as error:
-            raise self._start_error(error.errno or errno.EAGAIN) from None
+            raise start_error(self._command[0], error.errno or errno.EAGAIN) from None
         self._orphans.start()
         transport, _ = await asyncio.get_running_loop().create_unix_connection(
             lambda: asyncio.StreamReaderProtocol(self._reaper_reports), sock=channel
@@ -153,7 +153,7 @@ class Job:
             line = b""
         kind, _, value = line.partition(b" ")
         if kind == b"failed":
-            raise self._start_error(int(value))
+            raise start_error(self._command[0], int(value))
         if kind in (b"started", b"ended"):
             return int(value)
         self._reaper_has_ended = True
@@ -161,11 +161,6 @@ class Job:
             self._reaper_was_killed = True
             self.kill()  # The guardian cannot find the job without the reaper.
         return None
-
-    def _start_error(self, error_number: int) -> CommandError:
-        if error_number == errno.ENOENT:
-            return CommandError(Exit.NOT_FOUND, f"{self._command[0]}: command not found")
-        return CommandError(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(error_number)}")
 
     async def run_command(self) -> int:
         """Run the command until it has ended. Return its exit code, or minus the signal that killed it.

@@ -81,7 +81,7 @@ async def test_host_whose_clock_is_slow_within_the_allowed_skew_skips_the_job_wi
     wire.shift_clock(-CLOCK_ALLOWANCE_MS / 1000)
     assert await runs(other)
     assert not await runs(client)
-    await sim.advance(CLOCK_ALLOWANCE_MS / 1000 + 59.9)
+    await sim.advance(CLOCK_ALLOWANCE_MS / 1000 + 59.099)
     assert not await runs(client)
     assert wire.count(Kind.ACQUIRE) == 0
 

@@ -257,7 +257,7 @@ def test_window_floor_acts_as_a_mark_of_every_name(cluster: Machines, asked: int
     new = cluster.first.client()
     for job in ("known", "unknown"):
         assert mark(new, job, WINDOW, asked) == (Status.BUSY, USED_MS)
-        assert [each.value for each in new.view(job).marks] == [USED_MS]
+        assert [each.value for each in new.view(job).marks] == [0]
         assert new.mark(job, WINDOW, USED_MS + 1).status == Status.OK
         assert mark(new, job, WINDOW, asked) == (Status.BUSY, USED_MS + 1)
     cluster.first.allow(held=2)

@@ -146,6 +146,23 @@ def test_once_a_day_window_follows_its_options(
     assert before - 86_400 < int(done.stdout) - early_s <= time.time()
 
 
+def test_command_that_cannot_start_leaves_its_window_unused(
+    settings: dict[str, str], name: str, tmp_path: Path
+) -> None:
+    scripts = {
+        "plain": ("#!/bin/sh\n", 0o644),
+        "crlf": ("#!/bin/sh\r\n", 0o755),
+        "env": ("#!/usr/bin/env pyhton\n", 0o755),
+    }
+    for file, (text, mode) in scripts.items():
+        (tmp_path / file).write_text(text)
+        (tmp_path / file).chmod(mode)
+    commands = ["ehco", *(str(tmp_path / file) for file in ("", *scripts)), "echo"]
+    runs = [holdfast("lock", name, "--once-per", "366d", "--", each, "ran", environment=settings) for each in commands]
+    assert [run.returncode for run in runs] == [127, 126, 126, 127, 127, 0]
+    assert runs[-1].stdout == "ran\n"
+
+
 def test_warning_is_printed_as_one_line(settings: dict[str, str], name: str) -> None:
     done = holdfast("get", name, environment={**settings, "HOLDFAST_TLL": "3"})
     assert (done.returncode, done.stderr) == (0, "holdfast: Holdfast has no variable HOLDFAST_TLL\n")
