@@ -121,6 +121,23 @@ def table(title: str, description: str, query: str, first: str = "") -> Json:
     return made
 
 
+def time_table(title: str, description: str, columns: dict[str, str]) -> Json:
+    """Return a table with a column of dates for each query in ``columns``. The results are Unix times in seconds."""
+    queries = {column: f"1000 * {query}" for column, query in columns.items()}
+    made = panel("table", title, description, queries, {}, {"showHeader": True})
+    made["fieldConfig"]["overrides"] = [
+        {"matcher": {"id": "byType", "options": "number"}, "properties": [{"id": "unit", "value": "dateTimeAsIso"}]}
+    ]
+    for target in made["targets"]:
+        target["format"] = "table"
+    names = {f"Value #{target['refId']}": target["legendFormat"] for target in made["targets"]}
+    made["transformations"] = [
+        {"id": "merge", "options": {}},
+        {"id": "organize", "options": {"excludeByName": {"Time": True}, "renameByName": names}},
+    ]
+    return made
+
+
 def text(title: str, content: str) -> Json:
     return {"type": "text", "title": title, "options": {"mode": "markdown", "content": content}}
 

@@ -28,6 +28,13 @@ class RunOutcome(enum.IntEnum):
 
 ONLY_TROUBLED: Final = 1
 """A flag in the token column of a JOBS: list only the jobs that are overdue, or whose last run failed or was lost."""
+GRACE_MS_MAX: Final = 300_000
+"""The time by which a run may be late before its job is overdue. A job with a shorter period gets one period."""
+
+
+def overdue_after_ms(period_ms: int) -> int:
+    """Return the time from the start of a job's latest run until the job becomes overdue."""
+    return period_ms + min(period_ms, GRACE_MS_MAX)
 
 
 # Sent by position, also between releases. Only append fields, each with a default.

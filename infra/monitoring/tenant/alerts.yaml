@@ -21,6 +21,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The next run of the job {{ $labels.name }} has not started in time.
+          description: The console's Jobs page shows its last run, and the time at which it became overdue.
 
       - alert: HoldfastJobFailed
         expr: max without (instance, process) (holdfast_job_last_outcome{outcome=~"failed|lost"})

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
 
 import msgspec
 import pytest
@@ -214,15 +214,23 @@ def test_editing_quotas_keeps_a_plan_of_the_operators_own(served: Served, browse
 
 
 async def test_jobs_and_queues_are_listed_and_sorted(served: Served, browser: Browser) -> None:
+    def check_times(selector: str) -> None:
+        script = "return [...document.querySelectorAll(arguments[0])].map((time) => Date.parse(time.dateTime) / 1000)"
+        started, window, overdue = browser.execute_script(script, selector)
+        assert called - 2 <= started <= granted + 2
+        assert (window, overdue - started) == (run.window, 3600 + 300)
+        check_accessible(browser)
+
     def look() -> None:
         browser.sign_in(key)
         browser.open("jobs")
         (job,) = browser.rows("Jobs")
         assert (job["Job"], job["State"][:11]) == ("report", "running for")
-        shown = datetime.fromisoformat(browser.one("tbody time").get_attribute("datetime"))
-        assert shown == datetime.fromtimestamp(run.window, UTC)
-        assert str(int(run.window)) not in job["Last window"]
-        check_accessible(browser)
+        assert "last used window" in job["Last run"]
+        check_times("tbody time")
+        browser.press("report")
+        browser.one("main dt", "Overdue at")
+        check_times("main .facts time")
 
         browser.open("elections")
         assert "scheduler" in browser.texts("tbody th")
@@ -239,12 +247,14 @@ async def test_jobs_and_queues_are_listed_and_sorted(served: Served, browser: Br
     key = served.admin("tenant.create", id="recipes")["api_key"]
     async with holdfast.connect(served.cluster.url, key) as client:
         await client.offer(*(f"orders/{n}" for n in range(11)), *(f"mail:{n}" for n in range(9)))
+        called = time.time()
         async with (
             client.lock("plain"),
             client.claim_any(prefix="orders/"),
             client.once("report", every=3600) as run,
             client.election("scheduler").campaign("10.0.0.1:80", handle_sigterm=False),
         ):
+            granted = time.time()
             await asyncio.to_thread(look)
 
 
@@ -267,10 +277,9 @@ def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, brows
     check_accessible(browser)
     browser.press("1 job has failed")
     browser.one("nav.pages [aria-current]", "Jobs")
-    assert [(row["Last outcome"][:6], len(row["Last window"]) == 1) for row in browser.rows("Jobs")] == [
-        ("failed", True),
-        ("succee", False),
-    ]
+    assert [
+        (row["Last outcome"][:6], "window" in row["Last run"], ":" in row["Overdue at"]) for row in browser.rows("Jobs")
+    ] == [("failed", False, True), ("succee", True, True)]
     check_accessible(browser)
     browser.press("Forget")
     browser.one("dialog input").send_keys("retired", Keys.ENTER)

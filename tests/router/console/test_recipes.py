@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -91,6 +92,45 @@ def test_http_runs_show_their_outcomes(served: Served, visitor: Visitor, key: st
     assert outcomes(visitor) == {"done": "succeeded", "released": "failed", "on": "running"}
 
 
+def shown_times(served: Served, visitor: Visitor, key: str) -> list[tuple[float | None, ...]]:
+    """Return the window, the start and the overdue time of the only job, from the console and from the metrics."""
+    (job,), found = page(visitor, "jobs")["found"], metrics(served, key)
+    series = (f"holdfast_job_{name}_timestamp_seconds job" for name in ("window", "last_start", "overdue"))
+    return [(job["window_s"], job["started_s"], job["overdue_s"]), tuple(map(found.get, series))]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "overdue_after_s"),
+    [
+        ({"every": 86_400}, 86_400 + 300),
+        ({"every": 60, "tolerance": 30}, 2 * 90),
+        ({"every": 86_400, "retry": True}, 86_400 + 300),
+    ],
+)
+def test_job_shows_its_window_and_when_it_becomes_overdue(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, arguments: Any, overdue_after_s: int
+) -> None:
+    called_s = time.time()
+    with client.once("job", **arguments) as run:
+        granted_s = time.time()
+    for window_s, started_s, overdue_s in shown_times(served, visitor, key):
+        assert called_s - 2 <= started_s <= granted_s + 2
+        assert (window_s, overdue_s - started_s) == (run.window, overdue_after_s)
+
+
+@pytest.mark.parametrize("timezone", [None, "UTC"])
+def test_late_run_is_not_shown_as_the_start_of_a_window(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, timezone: str | None
+) -> None:
+    offset = (int(time.time()) - 13 * 3600) % 86_400 or 1
+    with client.once("job", every=86_400, timezone=timezone, offset=offset, tolerance=30) as run:
+        pass
+    for window_s, started_s, overdue_s in shown_times(served, visitor, key):
+        assert window_s in (None, run.window)
+        assert started_s - run.window == pytest.approx(13 * 3600, abs=30)
+        assert overdue_s - started_s == 86_400 + 30 + 300 + (3 * 3600 if timezone else 0)
+
+
 @pytest.mark.long
 def test_commands_show_their_outcomes(served: Served, visitor: Visitor, key: str, tmp_path: Path) -> None:
     environment = environment_in(tmp_path) | {"HOLDFAST_URL": served.cluster.url, "HOLDFAST_API_KEY": key}
@@ -128,8 +168,10 @@ def test_stopped_job_becomes_overdue_also_in_the_metrics(
     )
     found = metrics(served, key)
     assert found["holdfast_job_overdue stops"] == found["holdfast_job_last_outcome stops succeeded"] == 1
+    started_s, overdue_s = (found[f"holdfast_job_{name}_timestamp_seconds stops"] for name in ("last_start", "overdue"))
+    assert started_s + 2 == overdue_s <= time.time() + 1
     assert (found["holdfast_tenant_jobs_overdue"], found["holdfast_tenant_jobs succeeded"]) == (1, NAMED_MAX + 1)
-    assert sum(name.startswith("holdfast_job_overdue") for name in found) == NAMED_MAX
+    assert sum(name.startswith("holdfast_job_overdue ") for name in found) == NAMED_MAX
 
 
 def test_queues_are_counted_over_all_groups_and_paged(

@@ -4,6 +4,7 @@ import { act, askFor, reason } from "./actions.js";
 import { admin, cached, failureOf, orNote } from "./api.js";
 import { audit, auditTable } from "./audit.js";
 import { absolute, duration, elapsed, h, hint, number, own, panel, since, table } from "./dom.js";
+import { dateOf, jobPanel, loadJob } from "./job.js";
 import { locks, origin, ownerOf } from "./locks.js";
 import { loadRecords, lossTable, timeoutTable } from "./losses.js";
 import { noHistory, rangeChoice, rangeOf } from "./range.js";
@@ -14,13 +15,13 @@ const PAST_SHOWN = 10;
 const PAST_SHOWN_MAX = 512;
 const RECORDS_SHOWN = 5;
 const RECORDS_EVERY_MS = 15_000;
+const JOB_EVERY_MS = 5_000;
 const AUDITED_SHOWN = 10;
-const DATE_MS_MAX = 8.64e15;
 const WHY = { free: "immediately", queued: "after waiting", stolen: "by stealing" };
 const ENDINGS = { expired: "lease expired", forced: "broken", session_ended: "session ended" };
 const MARKS = {
   gate: "the highest fencing token that has been accepted",
-  window: "the start of the last window in which a job ran",
+  window: "a time in the last window that the job has used, or 0 if it has used none",
   offer: "this name can be claimed by prefix",
 };
 
@@ -84,7 +85,7 @@ function marks(lock) {
     key: one.kind,
     cells: [
       one.kind,
-      one.kind === "window" && one.value > 0 && one.value <= DATE_MS_MAX ? absolute(one.value) : String(one.value),
+      one.kind === "window" && one.value > 0 ? dateOf(one.value) : String(one.value),
       one.remaining_ms ? duration(one.remaining_ms) : "no limit",
       MARKS[one.kind],
     ],
@@ -172,7 +173,7 @@ export const lock = {
       const asked = { tenant, action: "lock", target: name, limit: AUDITED_SHOWN };
       scope.kept.audited ??= (await orNote(admin("audit.list", asked))).records;
     }
-    return { ...found, recorded };
+    return { ...found, recorded, job: await cached(scope.kept, "job", JOB_EVERY_MS, () => loadJob(scope, found.lock)) };
   },
   view(scope, found) {
     const { lock, waiters, past } = found;
@@ -191,6 +192,7 @@ export const lock = {
       ),
       holders(scope, lock),
       waiters.length > 0 && queue(scope, lock, waiters),
+      found.job && jobPanel(found.job),
       lock.marks.length > 0 && marks(lock),
       panel("History", endedHolds(scope, past), incidents(scope, found.recorded)),
       audited.length > 0 && panel("Admin actions", auditTable(audited)),
@@ -213,7 +215,7 @@ export async function unmark(scope, lock) {
   if (!given) return;
   await act(scope, "The marks were removed", async () => {
     await admin("lock.unmark", { tenant: scope.asked, name: lock.name, reason: given.reason });
-    scope.kept.audited = undefined;
+    scope.kept.audited = scope.kept.job = undefined;
   });
 }
 

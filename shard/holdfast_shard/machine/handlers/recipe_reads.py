@@ -6,7 +6,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from holdfast_common.protocol._recipes import JobPage, JobView, QueuePage, QueueView, RunOutcome
+from holdfast_common.protocol._recipes import JobPage, JobView, QueuePage, QueueView, RunOutcome, overdue_after_ms
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -16,8 +16,6 @@ from .ranking import SCANNED_PER_ROW, View
 
 SCANNED_MAX: Final = 5000
 """The most jobs or claimed offers that one read examines."""
-GRACE_MS_MAX: Final = 300_000
-"""The time by which a run may be late before its job is overdue. A job with a shorter period gets one period."""
 
 _UNKNOWN: Final = int(RunOutcome.UNKNOWN)
 _LOST: Final = int(RunOutcome.LOST)
@@ -65,7 +63,7 @@ def _state_of(lock_table: LockTable, mark: Mark, now_ms: int) -> tuple[int, bool
             outcome = _LOST  # The hold has yet to be freed, or a restore has dropped it.
         else:
             started_ms, is_running = lock_table.wall_ms_at(hold.granted_at), True
-    is_overdue = 0 < job.period_ms < now_ms - started_ms - min(job.period_ms, GRACE_MS_MAX)
+    is_overdue = 0 < overdue_after_ms(job.period_ms) < now_ms - started_ms
     return outcome, is_running, is_overdue, started_ms
 
 
