@@ -300,9 +300,8 @@ class BaseHold(AbstractHold):
         Returning it makes compiled code free it only after the attribute has changed (ADR 7).
         """
         listener, self._listener = self._listener, None
-        if self.duration_limit is not None:
-            self.duration_limit = None
-            self.core.wait_timers.discard(self)
+        self.duration_limit = None
+        self.core.wait_timers.discard(self)
         self._detach_lease()
         return listener
 
