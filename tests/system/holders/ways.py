@@ -142,13 +142,15 @@ def _ruby(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE) -> W
     return Way(way_id, row, _script("ruby", "program.rb", *options), ("exception",), traits, needs=("ruby",))
 
 
-def _go(given: Arguments) -> list[str]:
-    return [str(given.built / "program"), *given.words()]
+def _go(way_id: str, row: str, recipe: str = "") -> Way:
+    def command(given: Arguments) -> list[str]:
+        return [str(given.built / "program"), *given.words(), recipe]
+
+    return Way(way_id, row, command, ("context",), recipe=recipe, needs=("go",), build=_build_go)
 
 
 def _build_go(folder: Path) -> None:
-    (folder / "holdfast").mkdir()
-    shutil.copy(CLIENTS / "go" / "holdfast.go", folder / "holdfast")
+    shutil.copytree(CLIENTS / "go", folder / "holdfast", ignore=shutil.ignore_patterns("go.mod"), dirs_exist_ok=True)
     shutil.copy(PROGRAMS / "program.go", folder)
     (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
     subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
@@ -212,7 +214,9 @@ WAYS = (
     *_recipe_over("tree", "tree lock", is_resumable=False),
     Way("redis_py", "Redis protocol: redis-py", _python("over_redis", "--kind", "lock"), ("response",), _REDIS),
     Way("redisson", "Redis protocol: Redisson", _python("over_redis", "--kind", "hash"), ("response",), _REDIS),
-    Way("go", "Go client", _go, ("context",), needs=("go",), build=_build_go),
+    _go("go", "Go client"),
+    _go("go_once", "Go client: `Once`", "once"),
+    _go("go_election", "Go client: election", "election"),
     Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
     _javascript("javascript", "JavaScript client", traits=Trait.ROUTER_RENEWS),
     _javascript("javascript_nonblocking", "JavaScript client, `mayBlock: false`", "--nonblocking"),

@@ -157,3 +157,10 @@ def test_go_installs_the_module_from_a_git_address(settings: dict[str, str], tmp
     install = example("go", "sh").replace("git.example.com/you", "git.example.test").replace("COMMIT", commit)
     run("sh", "-ec", install, cwd=project, **variables)
     assert_token(run("go", "run", ".", cwd=project, **variables, **settings))
+
+    *_, job, election = blocks((LANGUAGES / "go/README.md").read_text(), "go")
+    head = (project / "main.go").read_text().partition("func main")[0].replace('"time"', '"errors"')
+    start = "func main() {\nclient, ctx := holdfast.Client{}, context.Background()\n"
+    (project / "main.go").write_text(f"{head}{start}{{\n{job}}}\n{election}}}")
+    output = run("go", "run", ".", cwd=project, **variables, **settings)
+    assert re.fullmatch(r"billing for .* token \d+\nran\nled by 10.0.0.1:80\nobserved 10.0.0.1:80\n", output), output

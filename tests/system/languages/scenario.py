@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +20,7 @@ from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from holdfast.cluster import LocalCluster
+from holdfast.cluster.server_process import ServerProcess
 from tests.support.polling import wait_until
 from tests.system.released.checkout import check_out, environment_of
 
@@ -33,11 +35,18 @@ def php_curl() -> str:
 
 
 def build_go(
-    source: str, folder: Path, client: Path = CLIENTS / "go" / "holdfast.go", flags: Sequence[str] = ()
+    source: str,
+    folder: Path,
+    client: Path = CLIENTS / "go" / "holdfast.go",
+    flags: Sequence[str] = (),
+    *,
+    with_recipes: bool = False,
 ) -> Path:
-    """Compile a program that uses the Go client, and return its executable."""
+    """Compile a program, by default with ``holdfast.go`` alone as a user may copy it, and return its executable."""
     (folder / "holdfast").mkdir()
     shutil.copy(client, folder / "holdfast")
+    if with_recipes:
+        shutil.copy(client.with_name("recipes.go"), folder / "holdfast")
     (folder / "program.go").write_text(source)
     (folder / "go.mod").write_text("module example\n\ngo 1.19\n")
     subprocess.run(["go", "build", *flags, "-o", "program", "."], cwd=folder, check=True)
@@ -59,6 +68,19 @@ with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
     with subprocess.Popen([sys.executable, "-c", script], env=environment_of(tree), cwd=tree, **pipes) as process:
         url, http_url, api_key, environment = json.loads(process.stdout.readline())
         yield SimpleNamespace(url=url, http_url=http_url, api_key=api_key, environment=environment)
+
+
+@contextmanager
+def another_router(cluster: LocalCluster) -> Iterator[tuple[ServerProcess, str]]:
+    """Run a router, and yield its process and its URL."""
+    arguments = ["holdfast_router", "--formation", str(cluster.formation)]
+    arguments += ["--http", "127.0.0.1:0", "--listen", "127.0.0.1:0"]
+    router = ServerProcess("another router", arguments, cluster.directory / "other-routers.log", cluster.guardian)
+    router.start()
+    try:
+        yield router, f"http://{router.await_listening(time.monotonic() + PATIENCE_S)['http']}"
+    finally:
+        router.kill()
 
 
 def state(cluster: LocalCluster, name: str) -> dict[str, Any]:

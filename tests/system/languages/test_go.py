@@ -147,8 +147,34 @@ class TestOptions(OptionTests):
             assert running.said() == r'holdfast: metadata must be UTF-8, got "\xff"'
 
 
+def test_cancelled_observer_and_candidate_leave_no_goroutine(cluster, tmp_path):
+    main = """
+func main() {
+	election := holdfast.Client{}.Election("cancelled")
+	leadership, _ := election.Campaign(context.Background(), "first", holdfast.Options{})
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	observations := election.Observe(ctx)
+	election.Observe(ctx) // It is never read.
+	_, err := election.Campaign(ctx, "second", holdfast.Options{})
+	fmt.Println(err)
+	leadership.Release()
+	for range observations {
+	}
+	for stacks := make([]byte, 1<<20); bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("holdfast.")); {
+		time.Sleep(50 * time.Millisecond)
+	}
+	fmt.Println(election.Leader(context.Background()))
+}
+"""
+    head = PROGRAM.partition("type logged")[0].replace('"net/http"', '"bytes"\n"runtime"')
+    with Program([build_go(head + main, tmp_path, with_recipes=True)], cluster) as running:
+        assert running.said() == "context deadline exceeded"
+        assert running.said() == "{ 0} holdfast: the election has no leader"
+
+
 def test_semaphore_in_the_readme_runs(cluster, tmp_path):
-    first, second = blocks((CLIENTS / "go/README.md").read_text(), "go")
+    first, second, *_ = blocks((CLIENTS / "go/README.md").read_text(), "go")
     start = "func main() {\nclient, ctx := holdfast.Client{}, context.Background()\n"
     source = f"{first.partition('func main')[0]}{start}{second}\nlog.Print(err)\n}}"
     with Program([build_go(source, tmp_path)], cluster) as running:

@@ -10,28 +10,14 @@ import time
 
 import pytest
 
-from holdfast.cluster.server_process import ServerProcess
 from tests.support.polling import wait_until
 
 from .proxy import HoldProxy
-from .scenario import PATIENCE_S
+from .scenario import PATIENCE_S, another_router
 from .workers import LEASE_S_MAX, NEEDS_ALL_LANGUAGES, TTL_S, Worker, for_each
 
 pytestmark = [pytest.mark.long, NEEDS_ALL_LANGUAGES]
 killed_or_frozen = pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-
-
-@contextlib.contextmanager
-def another_router(cluster):
-    """Run a router, and yield its process and its URL."""
-    arguments = ["holdfast_router", "--formation", str(cluster.formation)]
-    arguments += ["--http", "127.0.0.1:0", "--listen", "127.0.0.1:0"]
-    router = ServerProcess("another router", arguments, cluster.directory / "other-routers.log", cluster.guardian)
-    router.start()
-    try:
-        yield router, f"http://{router.await_listening(time.monotonic() + PATIENCE_S)['http']}"
-    finally:
-        router.kill()
 
 
 @pytest.fixture(scope="module")

@@ -41,11 +41,29 @@ func work(lock *holdfast.Lock, finish string) {
 	fmt.Println("stopped", now())
 }
 
-func hold(name string, options holdfast.Options, finish string) string {
+var errSkipped = errors.New("the job was skipped")
+
+func run(ctx context.Context, recipe, name string, options holdfast.Options, work func(*holdfast.Lock) error) error {
+	var client holdfast.Client
+	switch recipe {
+	case "once": // The window is shorter than any run, so that every caller is due.
+		job := holdfast.Job{Every: 200 * time.Millisecond, Retry: true, TTL: options.TTL, Wait: options.Wait}
+		outcome, err := client.Once(ctx, name, job, func(run *holdfast.Run) error { return work(run.Lock) })
+		if err == nil && outcome != holdfast.Ran {
+			return errSkipped
+		}
+		return err
+	case "election":
+		options.Wait += time.Nanosecond // 0 would have no limit.
+		return client.Election(name).Lead(ctx, "", options, func(l *holdfast.Leadership) error { return work(l.Lock) })
+	}
+	return client.WithLock(ctx, name, options, work)
+}
+
+func hold(recipe, name string, options holdfast.Options, finish string) string {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
-	var client holdfast.Client
-	err := client.WithLock(ctx, name, options, func(lock *holdfast.Lock) error {
+	err := run(ctx, recipe, name, options, func(lock *holdfast.Lock) error {
 		work(lock, finish)
 		return nil
 	})
@@ -56,7 +74,7 @@ func hold(name string, options holdfast.Options, finish string) string {
 		return "ok"
 	case errors.As(err, &lost):
 		return "lost"
-	case errors.As(err, &problem) && problem.Code == "lock-timeout":
+	case err == errSkipped, errors.As(err, &problem) && problem.Code == "lock-timeout":
 		return "timeout"
 	case errors.Is(err, context.Canceled):
 		return "cancelled"
@@ -67,7 +85,7 @@ func hold(name string, options holdfast.Options, finish string) string {
 func main() {
 	ttl, _ := time.ParseDuration(os.Args[2] + "s")
 	wait, _ := time.ParseDuration(os.Args[3] + "s")
-	outcome := hold(os.Args[1], holdfast.Options{TTL: ttl, Wait: wait}, os.Args[4])
+	outcome := hold(os.Args[5], os.Args[1], holdfast.Options{TTL: ttl, Wait: wait}, os.Args[4])
 	fmt.Println("ended", now(), outcome)
 	io.Copy(io.Discard, os.Stdin)
 }
