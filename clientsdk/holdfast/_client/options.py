@@ -61,8 +61,10 @@ class LockSetOptions(_CommonOptions, total=False):
 
 
 class OnceOptions(_CommonOptions, total=False):
+    schedule: str | None
+    every: Seconds | None
     timezone: str | tzinfo | None
     offset: Seconds
-    tolerance: Seconds
+    tolerance: Seconds | None
     retry: bool
     ttl: Seconds

@@ -50,6 +50,8 @@ After that, the service assumes that it cannot know who is using the lock.
 
 MARK_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """The longest TTL of a mark that expires. It allows for a window of one year."""
+SCHEDULE_CHARACTERS_MAX: Final = 256
+"""The longest cron expression of a job."""
 KEY_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """The longest TTL of a Redis client's key that expires."""
 SORTED_SET_BYTES_MAX: Final = 16 << 10

@@ -168,7 +168,7 @@ async def test_hosts_whose_clocks_differ_run_a_decorated_job_once_in_each_window
     [
         *(("timezone", value) for value in ("Berlin", "", "Europe", "../etc", "a\0", 1, b"UTC")),
         *(("offset", value) for value in (-1, 60, math.nan, math.inf, "1s", None)),
-        *(("tolerance", value) for value in (-1, 30.001, timedelta(minutes=1), math.nan, "1s", None)),
+        *(("tolerance", value) for value in (-1, 30.001, timedelta(minutes=1), math.nan, "1s")),
     ],
 )
 async def test_invalid_window_argument_is_rejected_immediately(client: Client, name: str, value: Any) -> None:

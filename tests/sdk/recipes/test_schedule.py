@@ -1,0 +1,199 @@
+"""Jobs with a cron schedule."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+
+import holdfast
+import holdfast.sync
+from holdfast import Client
+from holdfast.testing import Simulation, SyncSimulation
+from tests.support.sampling import mostly_long
+
+from .test_windows import DAY, HOUR, at, runs, windows
+
+BERLIN = "Europe/Berlin"
+WEEKDAYS = {"schedule": "0 6 * * mon-fri", "timezone": BERLIN}
+
+# The condition that a reading of the clock must meet, and the hours around an event that are worth checking.
+SCHEDULES: dict[str, tuple[Callable[[datetime], bool], float]] = {
+    "* * * * *": (lambda t: True, 0.2),
+    "*/20 * * * *": (lambda t: t.minute % 20 == 0, 3),
+    "15 * * * *": (lambda t: t.minute == 15, 5),
+    "0 */2 * * *": (lambda t: t.minute == 0 and t.hour % 2 == 0, 8),
+    "*/30 2 * * *": (lambda t: t.minute % 30 == 0 and t.hour == 2, 50),
+    "0,30 0-3 * * *": (lambda t: t.minute % 30 == 0 and t.hour <= 3, 26),
+    "30 2 * * *": (lambda t: (t.hour, t.minute) == (2, 30), 60),
+    "0 0 * * *": (lambda t: (t.hour, t.minute) == (0, 0), 60),
+    "59 23 * * *": (lambda t: (t.hour, t.minute) == (23, 59), 60),
+    "30 1 * * sat,sun": (lambda t: (t.hour, t.minute) == (1, 30) and t.weekday() >= 5, 200),
+    "0 0 1,29 * *": (lambda t: (t.hour, t.minute) == (0, 0) and t.day in (1, 29), 800),
+    "0 0 L * *": (lambda t: (t.hour, t.minute) == (0, 0) and (t + timedelta(days=1)).day == 1, 800),
+}
+CHANGES = {
+    BERLIN: ("2024-03-31 01:00", "2024-10-27 01:00"),
+    "Europe/London": ("2024-03-31 01:00", "2024-10-27 01:00"),
+    "America/New_York": ("2024-03-10 07:00", "2024-11-03 06:00"),
+    "America/Havana": ("2024-03-10 05:00", "2024-11-03 05:00"),  # at midnight
+    "America/Santiago": ("2024-09-08 04:00", "2024-04-07 03:00"),  # back into the day before
+    "Australia/Lord_Howe": ("2024-10-05 15:30", "2024-04-06 15:00"),  # by half an hour
+    "Antarctica/Troll": ("2024-03-31 01:00", "2024-10-27 01:00"),  # by two hours
+}
+
+
+def cron_times(schedule: str, zone: str, middle: float) -> list[float]:
+    """Return the times at which Debian's cron starts a job. Like cron, check the clock once a minute."""
+    matches, hours = SCHEDULES[schedule]
+    is_fixed = not any(field.startswith("*") for field in schedule.split()[:2])
+    minute, times, clock = timedelta(minutes=1), [], ZoneInfo(zone)
+    first = int(middle - hours * HOUR)
+    latest = datetime.fromtimestamp(first - 60, clock).replace(tzinfo=None)
+    for time in range(first, int(middle + hours * HOUR), 60):
+        reading = datetime.fromtimestamp(time, clock).replace(tzinfo=None)
+        passed = (latest + minute * (step + 1) for step in range((reading - latest) // minute))
+        if any(map(matches, passed)) if is_fixed else matches(reading):
+            times.append(float(time))
+        latest = max(latest, reading)
+    return times
+
+
+@pytest.mark.parametrize("seed", mostly_long(range(len(CHANGES))))
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_each_scheduled_time_gets_one_run_across_clock_changes_and_29_february(schedule: str, seed: int) -> None:
+    rng, zone = random.Random(f"{schedule} {seed}"), list(CHANGES)[seed]
+    for event in (*(at(change, "UTC") for change in CHANGES[zone]), at("2024-02-29", zone)):
+        arguments = {"schedule": schedule, "timezone": zone, "retry": rng.random() < 0.5}
+        times, calls, expected = cron_times(schedule, zone, event), [], []
+        for time, following in zip(times, [*times[1:], times[-1] + 60], strict=True):
+            errors = [rng.choice((-30, -0.001, 0, 29.9, rng.uniform(-30, 29.9))) for _ in range(2)]
+            calls += sorted([*(time + error for error in errors), rng.uniform(time, following - 30.1)])
+            expected += [time, None, None]
+        assert windows(*((call, arguments) for call in calls)) == expected
+
+
+@pytest.mark.parametrize(
+    ("schedule", "window"),
+    [
+        ("@hourly", "2030-02-13 12:00"),
+        (" @DAILY ", "2030-02-13"),
+        ("@weekly", "2030-02-10"),
+        ("@monthly", "2030-02-01"),
+        ("@yearly", "2030-01-01"),
+        ("15 0 6 ? * MON", "2030-02-11 06:00:15"),
+        ("0 0 * mar sun#1", "2029-03-04"),
+    ],
+)
+def test_first_call_runs_for_the_latest_scheduled_time(schedule: str, window: str) -> None:
+    assert windows((at("2030-02-13 12:30"), {"schedule": schedule, "timezone": BERLIN})) == [at(window)]
+
+
+def test_mark_of_a_yearly_job_lasts_all_year() -> None:
+    times = [at(time) for time in ("2031-12-31 23:59:40", "2032-12-31 23:59", "2033-01-01")]
+    assert runs(times, schedule="@yearly", timezone=BERLIN) == [True, False, True]
+
+
+def test_call_counts_for_the_nearer_time_if_times_are_seconds_apart() -> None:
+    first, arguments = at("2030-10-27 00:59:50", "UTC"), {"schedule": "*/10 * * * * *", "timezone": BERLIN}
+    calls = [(first + seconds, arguments) for seconds in (-4, 4, 6, 14, 20)]
+    assert windows(*calls) == [first, None, first + 10, None, first + 20]
+
+
+@pytest.mark.parametrize(("tolerance", "early", "has_run"), [(None, 31, False), (0, 5, False), (600, 599, True)])
+def test_tolerance_limits_how_early_a_call_may_be(tolerance: int | None, early: int, has_run: bool) -> None:
+    assert runs([at("2030-07-01 06:00"), at("2030-07-02 06:00") - early], **WEEKDAYS, tolerance=tolerance)[1] is has_run
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize("old", [{}, {"tolerance": 30}, {"timezone": BERLIN, "tolerance": 30}])
+@pytest.mark.parametrize(
+    "job",
+    mostly_long(
+        [
+            ("0 6 * * *", DAY, "2030-07-01 06:00", DAY),
+            ("0 0 * * *", DAY, "2030-07-01 00:00", DAY),
+            ("0 2 * * *", DAY, "2030-07-01 02:00", DAY),
+            ("59 1 * * *", DAY, "2030-07-01 01:59", DAY),
+            ("0 6 * * *", 23 * HOUR, "2030-07-01 06:00", DAY),
+            ("30 6 * * *", HOUR, "2030-07-01 06:30", DAY),
+            ("0 6 * * mon", 7 * DAY, "2030-07-01 06:00", 7 * DAY),
+            ("17 * * * *", HOUR, "2030-07-01 06:17", HOUR),
+            ("0 * * * *", HOUR, "2030-07-01 06:00", HOUR),
+            ("* * * * *", 60, "2030-07-01 06:00", 60),
+        ]
+    ),
+)
+def test_job_changes_from_every_to_a_schedule_one_host_at_a_time(
+    job: tuple[str, int, str, int], old: dict[str, Any], retry: bool
+) -> None:
+    schedule, every, first, gap = job
+    old, new = old | {"every": every, "retry": retry}, {"schedule": schedule, "timezone": BERLIN, "retry": retry}
+    orders = [(old, old), (old, new), (new, old), (old, new), (old, new), (new, new), (old, old)]
+    calls = [
+        (at(first) + number * gap + seconds, arguments)
+        for number, order in enumerate(orders)
+        for seconds, arguments in enumerate(order, number % 2)
+    ]
+    assert [window is not None for window in windows(*calls)] == [True, False] * len(orders)
+
+
+async def test_waiting_host_with_a_schedule_sees_the_run_of_a_host_with_every(
+    sim: Simulation, client: Client, other: Client
+) -> None:
+    await sim.advance(12 * HOUR)
+    run = await client.once("job", every=DAY, retry=True).acquire()
+    waiting = asyncio.create_task(other.once("job", schedule="0 12 * * *", timezone="UTC", wait=60).acquire())
+    await sim.advance()
+    await run.done()
+    with pytest.raises(holdfast.NotDue):
+        await waiting
+
+
+def test_hosts_whose_schedules_differ_run_each_time_once_without_an_error() -> None:
+    daily = {"schedule": "0 6 * * *", "timezone": BERLIN}
+    calls = [(at(f"2030-07-0{day} 06:00"), each) for day in (5, 6, 7, 8) for each in (WEEKDAYS, daily)]
+    friday, saturday, sunday, monday = (time for time, _ in calls[::2])
+    assert windows(*calls) == [friday, None, None, saturday, None, sunday, monday, None]
+
+
+def test_decorated_function_with_a_computed_name_follows_the_schedule() -> None:
+    with SyncSimulation(start=datetime(2030, 7, 5, 4, tzinfo=UTC)) as sim, holdfast.sync.connect() as client:
+        bill = client.once(lambda shop: f"billing/{shop}", **WEEKDAYS)(lambda shop: shop)
+        assert [bill("a"), bill("a"), bill("b")] == ["a", None, "b"]
+        sim.advance(DAY)
+        assert bill("a") is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"schedule": "60 * * * *"}, "valid minute field"),
+        ({"schedule": "0 24 * * *"}, "valid hour field"),
+        ({"schedule": "0 0 30 2 *"}, "valid day-of-month field"),
+        ({"schedule": "0 0 1 13 *"}, "valid month field"),
+        ({"schedule": "0 0 * * fry"}, "valid day-of-week field"),
+        ({"schedule": "*/0 0 0 * * *"}, "valid second field"),
+        *(({"schedule": each}, "day-of-month, month and") for each in ("0 0 29 2 *", "0 0 */20 * 1#2", "0 0 * 2 1#5")),
+        *(({"schedule": each}, "five fields") for each in ("", "@reboot", "* * * *", "0 0 0 * * * 2030")),
+        *(({"schedule": each}, "up to 256 characters") for each in (60, b"@daily", ["@daily"], "1," * 200)),
+        ({"timezone": None}, "needs the timezone"),
+        ({"every": 60}, "neither every nor offset"),
+        ({"offset": 60}, "neither every nor offset"),
+        ({"tolerance": -1}, "tolerance must be"),
+        ({"schedule": None}, "either a schedule"),
+    ],
+)
+async def test_invalid_schedule_is_rejected_immediately(client: Client, arguments: dict, message: str) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match=message):
+        client.once("job", **WEEKDAYS | arguments)
+
+
+async def test_schedule_whose_times_the_clocks_always_skip_is_rejected(client: Client) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match="whose hour exists in Europe/Berlin"):
+        await client.once("job", schedule="* 2 * mar 0L", timezone=BERLIN).acquire()
