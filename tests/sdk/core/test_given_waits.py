@@ -239,3 +239,57 @@ def test_step_of_a_call_without_a_time_limit_fails_in_an_outage(world, peer):
     peer.cut()
     wait(world, 5200)
     assert isinstance(promise.error, Unavailable)
+
+
+def test_acquire_is_sent_once_if_its_session_opens_during_the_retry_delay(world, peer):
+    peer.register()
+    promise = (lock := peer.lock(A, wait_ms=60_000, session=peer.session(60_000), reentrant=True)).acquire()
+    world.flush()
+    while lock.hold.attempt < 2:
+        world.step(5)
+    world.step(5001)  # The second attempt has also waited for the session in vain.
+    while peer.up:
+        world.deliver_up(peer)
+    while peer.down:
+        world.deliver_down(peer)
+    world.step(20)
+    world.settle()
+    assert (promise.done(), world.kinds().count(Kind.ACQUIRE)) == (True, 1)
+    assert_only_grant(world, lock)
+
+
+def pass_time_on_slow_link(world, peer, ms, round_trip_ms):
+    responses = []
+    for _ in range(ms // 10):
+        world.flush()
+        while peer.up:
+            world.deliver_up(peer)
+        while peer.down:
+            responses.append((world.now_ms + round_trip_ms, peer.down.popleft()))
+        world.step(10)
+        while responses and responses[0][0] <= world.now_ms:
+            peer.core.message(*responses.pop(0)[1])
+
+
+def test_session_gets_its_lock_on_a_link_that_is_only_slow(world, peer):
+    lock = peer.register().lock(A, wait_ms=60_000, session=peer.session(3000))
+    lock.acquire()
+    pass_time_on_slow_link(world, peer, 10_000, round_trip_ms=1200)
+    assert lock.believed
+
+
+def test_wait_names_a_ttl_that_is_shorter_than_the_round_trip(world, peer):
+    promise = peer.register().lock(A, 200, 3000).acquire()
+    pass_time_on_slow_link(world, peer, 9000, round_trip_ms=400)
+    assert "the lease expired before the grant arrived" in str(promise.error)
+
+
+def test_acquire_whose_result_is_no_longer_stored_is_not_repeated(world, peer):
+    writes = peer.register().core.group_of(A).writes
+    first_seq = writes.next_seq
+    writes.next_seq += 1000  # as a copy of the process does that has kept the client number
+    held(peer.lock(name_in(1, "kept")))
+    writes.next_seq = first_seq
+    promise = peer.lock(A, wait_ms=60_000).acquire()
+    world.settle()
+    assert isinstance(promise.error, OutcomeUnknown)
