@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -129,6 +130,30 @@ def test_late_run_is_not_shown_as_the_start_of_a_window(
         assert window_s in (None, run.window)
         assert started_s - run.window == pytest.approx(13 * 3600, abs=30)
         assert overdue_s - started_s == 86_400 + 30 + 300 + (3 * 3600 if timezone else 0)
+
+
+def test_punctual_run_with_a_time_zone_shows_its_window(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str
+) -> None:
+    start_s = int(time.time()) + 20
+    with client.once("job", every=86_400, timezone="UTC", offset=start_s % 86_400, tolerance=30):
+        pass
+    assert [window_s for window_s, _, _ in shown_times(served, visitor, key)] == [start_s, start_s]
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize("late_s", [-20, 13 * 3600])
+def test_scheduled_job_becomes_overdue_five_minutes_after_its_next_time(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, late_s: int, retry: bool
+) -> None:
+    scheduled_s = int(time.time()) - late_s
+    weekly = f"{datetime.fromtimestamp(scheduled_s, UTC):%S %M %H * * %w}"
+    with client.once("job", schedule=weekly, timezone="UTC", retry=retry):
+        pass
+    for window_s, started_s, overdue_s in shown_times(served, visitor, key):
+        assert window_s == (scheduled_s if late_s < 0 else None)
+        assert started_s == pytest.approx(scheduled_s + late_s, abs=5)
+        assert overdue_s == pytest.approx(scheduled_s + 7 * 86_400 + 300, abs=3)
 
 
 @pytest.mark.long
