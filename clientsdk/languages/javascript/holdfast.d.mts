@@ -65,19 +65,34 @@ export interface LockOptions extends WaitOptions {
   reason?: string
 }
 
-export interface OnceOptions extends WaitOptions {
+interface Period {
   /** The length of a window. */
   everyMs: number
   /** The IANA time zone in which windows of whole days begin. */
   timezone?: string
   /** How far the windows are shifted. */
   offsetMs?: number
+  schedule?: undefined
+}
+
+interface Schedule {
+  /** A cron expression, such as `0 6 * * mon-fri`. A window begins at each scheduled time. */
+  schedule: string
+  /** The IANA time zone of the schedule, such as `Europe/Berlin` or `UTC`. */
+  timezone: string
+  everyMs?: undefined
+  offsetMs?: undefined
+}
+
+interface RunOptions extends WaitOptions {
   /** How early a call may be and still count for the next window. */
   toleranceMs?: number
   /** Whether a run that fails may be repeated in the same window. */
   retry?: boolean
   metadata?: string
 }
+
+export type OnceOptions = RunOptions & (Period | Schedule)
 
 export type ClaimOptions = WaitOptions & { metadata?: string; lockDelayMs?: number } & (
     | { prefix: string; names?: undefined }

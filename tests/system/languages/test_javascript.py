@@ -213,6 +213,13 @@ const outlastTtl = async (run) => (await sleep(2500), run.windowMs < Date.now())
 assert.deepEqual(await holdfast.once(`${own}job`, daily, outlastTtl), { ran: true, value: true })
 assert.deepEqual(await holdfast.once(`${own}job`, daily, fail), { ran: false, running: false })
 
+const yearly = { schedule: `30 6 1 ${((new Date().getUTCMonth() + 6) % 12) + 1} *`, timezone: 'Asia/Tokyo' }
+const { value: windowMs } = await holdfast.once(`${own}yearly`, yearly, (run) => run.windowMs)
+assert.match(new Date(windowMs + 9 * 3_600_000).toISOString(), /-01T06:30:00.000Z$/)
+assert.deepEqual(await holdfast.once(`${own}yearly`, yearly, fail), { ran: false, running: false })
+await assert.rejects(holdfast.once(`${own}bad`, { schedule: yearly.schedule }, fail), /timezone/)
+await assert.rejects(holdfast.once(`${own}bad`, { ...yearly, schedule: '0 25 * * *' }, fail), /hour/)
+
 const orders = { prefix: `${own}orders/`, waitMs: 20_000 }
 assert.equal(await holdfast.offer([`${own}orders/1`, `${own}orders/2`]), 2)
 assert.equal(await holdfast.withdraw(`${own}orders/2`), 1)
@@ -338,6 +345,22 @@ server.close().closeAllConnections()
     run(program, cluster)
 
 
+def test_schedule_that_an_old_router_refuses_asks_for_the_upgrade(cluster):
+    program = """
+const server = (await import('node:http')).createServer((request, response) => {
+  response.writeHead(400, { 'content-type': 'application/problem+json' })
+  const detail = 'Object contains unknown field `schedule`'
+  response.end(JSON.stringify({ type: 'urn:holdfast:error:invalid-argument', status: 400, detail }))
+})
+await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve))
+const client = new Holdfast({ url: `http://127.0.0.1:${server.address().port}` })
+const refused = client.once('a', { schedule: '0 6 * * *', timezone: 'UTC' }, assert.fail)
+await assert.rejects(refused, { code: 'version-mismatch', message: /upgrade the servers/ })
+server.close().closeAllConnections()
+"""
+    run(program, cluster)
+
+
 def test_recipes_in_the_readme_run(cluster):
     example = blocks(CLIENT.with_name("README.md").read_text(), "js")[-1].replace("./holdfast.mjs", str(CLIENT))
     with Program(["node", "--input-type=module", "-e", example], cluster) as running:
@@ -360,6 +383,11 @@ await holdfast.lock('a', { ttl: 5 })
 await holdfast.lock('a', { mode: 'read' })
 // @ts-expect-error
 await holdfast.once('job', {}, () => {})
+await holdfast.once('job', { schedule: '0 6 * * *', timezone: 'UTC', retry: true }, () => {})
+// @ts-expect-error
+await holdfast.once('job', { schedule: '0 6 * * *' }, () => {})
+// @ts-expect-error
+await holdfast.once('job', { schedule: '0 6 * * *', timezone: 'UTC', everyMs: 1000 }, () => {})
 // @ts-expect-error
 await holdfast.claim({ prefix: 'a', names: ['b'] })
 // @ts-expect-error
