@@ -326,21 +326,25 @@ class SdkWorker:
                 mine.context = copy_context()
                 ask.granted()
                 self._watch.world.count("state: held by one of several tasks")
-                if _nests(step):
-                    async with lock, self._lock(step, reentrant=True):
-                        self._watch.world.count("state: nested by its task")
-                        await self._stay(step)
-                    await asyncio.sleep(0)
-                else:
-                    await self._stay(step)
+                try:
+                    await self._stay_in_turn(step, lock)
+                finally:
+                    mine.lock = None  # While the block releases, the object may already show the next task's grant.
         except (LockTimeout, Unavailable):
             ask.taken_back()
             raise
         except LockLost:
             ask.gone()
             raise
-        finally:
-            mine.lock = None
+
+    async def _stay_in_turn(self, step: Step, lock: holdfast.Lock) -> None:
+        if _nests(step):
+            async with lock, self._lock(step, reentrant=True):
+                self._watch.world.count("state: nested by its task")
+                await self._stay(step)
+            await asyncio.sleep(0)
+        else:
+            await self._stay(step)
 
     async def renew(self, step: Step) -> None:
         """Hold a lock and renew its lease manually."""
