@@ -156,12 +156,18 @@ def _build_go(folder: Path) -> None:
     subprocess.run(["go", "build", "-o", "program", "."], cwd=folder, check=True)
 
 
-def _java(given: Arguments) -> list[str]:
-    return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(given.built), "Program", *given.words()]
+def _java(way_id: str, row: str, recipe: str = "") -> Way:
+    def command(given: Arguments) -> list[str]:
+        java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(given.built)]
+        return [*java, "Program", *given.words(), recipe or "lock"]
+
+    return Way(way_id, row, command, ("held", "lost"), recipe=recipe, needs=("javac", "java"), build=_build_java)
 
 
 def _build_java(folder: Path) -> None:
-    sources = [CLIENTS / "java" / "Holdfast.java", PROGRAMS / "Program.java"]
+    if (folder / "Program.class").exists():  # Another way has built it, and may be running it.
+        return
+    sources = [*(CLIENTS / "java").glob("*.java"), PROGRAMS / "Program.java"]
     subprocess.run(["javac", "-XDignore.symbol.file", "-d", folder, *sources], check=True)
 
 
@@ -217,7 +223,10 @@ WAYS = (
     _go("go", "Go client"),
     _go("go_once", "Go client: `Once`", "once"),
     _go("go_election", "Go client: election", "election"),
-    Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
+    _java("java", "Java client"),
+    _java("java_once", "Java client: `once`", "once"),
+    _java("java_once_without_retry", "Java client: `once`", "once_without_retry"),
+    _java("java_election", "Java client: election", "election"),
     _javascript("javascript", "JavaScript client", traits=Trait.ROUTER_RENEWS),
     _javascript("javascript_nonblocking", "JavaScript client, `mayBlock: false`", "--nonblocking"),
     _javascript("javascript_max_step", "JavaScript client, `maxStepMs`", "--max-step"),

@@ -2,6 +2,8 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.BooleanSupplier;
 
 class Program {
     static double now() {
@@ -12,22 +14,41 @@ class Program {
         System.out.println(event + " " + at + " " + details);
     }
 
-    static String hold(String name, Duration ttl, Duration wait, Path finish) {
-        try (var lock = new Holdfast().hold(name, ttl, wait)) {
-            report("granted", now(), lock.token());
-            lock.lost().thenAccept(reason -> report("lost", now(), "lost " + reason));
-            while (!Files.exists(finish)) {
-                var at = now();
-                if (!lock.held()) {
-                    report("lost", now(), "held");
-                    break;
-                }
-                report("relies", at, "");
-                Thread.sleep(50);
+    static void work(long token, BooleanSupplier held, CompletableFuture<String> lost, Path finish) throws InterruptedException {
+        report("granted", now(), token);
+        lost.thenAccept(reason -> report("lost", now(), "lost " + reason));
+        while (!Files.exists(finish)) {
+            var at = now();
+            if (!held.getAsBoolean()) {
+                report("lost", now(), "held");
+                break;
             }
-            Thread.sleep(300);
-            report("stopped", now(), "");
-            return lock.held() ? "ok" : "lost";
+            report("relies", at, "");
+            Thread.sleep(50);
+        }
+        Thread.sleep(300);
+        report("stopped", now(), "");
+    }
+
+    static String hold(String kind, String name, Duration ttl, Duration wait, Path finish) {
+        var holdfast = new Holdfast();
+        try {
+            if (kind.startsWith("once")) {
+                var job = Recipes.Job.every(Duration.ofMillis(200)).withTtl(ttl).withWait(wait);
+                var outcome = new Recipes(holdfast).once(name, kind.equals("once") ? job.withRetry() : job,
+                    run -> work(run.token(), run::held, run.lost(), finish));
+                return outcome == Recipes.Outcome.RAN ? "ok" : "timeout";
+            }
+            if (kind.equals("election")) {
+                try (var leadership = new Recipes(holdfast).campaign(name, "java", ttl, wait)) {
+                    work(leadership.token(), leadership::held, leadership.lost(), finish);
+                    return leadership.held() ? "ok" : "lost";
+                }
+            }
+            try (var lock = holdfast.hold(name, ttl, wait)) {
+                work(lock.token(), lock::held, lock.lost(), finish);
+                return lock.held() ? "ok" : "lost";
+            }
         } catch (Holdfast.LockLost error) {
             return "lost";
         } catch (InterruptedException error) {
@@ -43,7 +64,7 @@ class Program {
         sun.misc.Signal.handle(new sun.misc.Signal("INT"), signal -> main.interrupt());
         var ttl = Duration.ofSeconds(Long.parseLong(args[1]));
         var wait = Duration.ofSeconds(Long.parseLong(args[2]));
-        var outcome = hold(args[0], ttl, wait, Path.of(args[3]));
+        var outcome = hold(args[4], args[0], ttl, wait, Path.of(args[3]));
         report("ended", now(), outcome);
         System.in.readAllBytes();
     }

@@ -1,0 +1,426 @@
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.net.URLEncoder;
+import java.nio.charset.StandardCharsets;
+import java.time.Duration;
+import java.time.Instant;
+import java.time.ZoneId;
+import java.time.ZoneOffset;
+import java.util.LinkedHashSet;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.TreeMap;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Consumer;
+import java.util.stream.Collectors;
+
+/** Scheduled jobs and leader elections. Threads may share it. It must be in the package of {@link Holdfast}. */
+public final class Recipes {
+    /** The TTL of a run until its grant has arrived, in milliseconds. No request can find the grant of an interrupted call. */
+    private static final long FIRST_TTL = 10_000;
+
+    private final Holdfast holdfast;
+
+    public Recipes(Holdfast holdfast) {
+        this.holdfast = Objects.requireNonNull(holdfast, "holdfast must not be null");
+    }
+
+    /** When and how a job runs. Each {@code with} method returns a copy. The service checks the values. */
+    public static final class Job {
+        /** Members of the request, with their values as JSON. */
+        private final Map<String, Object> members;
+        private final Duration ttl, wait;
+
+        private Job(Map<String, Object> members, Duration ttl, Duration wait) {
+            this.members = members;
+            this.ttl = ttl;
+            this.wait = wait;
+        }
+
+        private static Job of(String member, Object json) {
+            return new Job(Map.of(member, json), Duration.ofSeconds(30), Duration.ZERO);
+        }
+
+        /** Runs once for each time of a cron expression with five fields, such as {@code 0 6 * * mon-fri}. */
+        public static Job cron(String schedule, ZoneId zone) {
+            return of("schedule", Holdfast.quoted(schedule)).in(zone);
+        }
+
+        /** Runs once in each window of this length. Windows start at multiples of it, in UTC. */
+        public static Job every(Duration period) {
+            return of("every_ms", period.toMillis());
+        }
+
+        /** The same with windows that follow the clocks of a time zone. */
+        public static Job every(Duration period, ZoneId zone) {
+            return every(period).in(zone);
+        }
+
+        private Job in(ZoneId zone) {
+            String id = zone.normalized().equals(ZoneOffset.UTC) ? "UTC" : zone.getId();
+            if (!ZoneId.getAvailableZoneIds().contains(id)) {
+                throw new IllegalArgumentException("zone must be UTC or a region such as Europe/Berlin, got " + id);
+            }
+            return with("timezone", Holdfast.quoted(id));
+        }
+
+        private Job with(String member, Object json) {
+            var copy = new TreeMap<>(members);
+            copy.put(member, json);
+            return new Job(copy, ttl, wait);
+        }
+
+        /** Starts the windows of {@link #every} this much later. */
+        public Job withOffset(Duration offset) {
+            return with("offset_ms", offset.toMillis());
+        }
+
+        /** Counts a call that is up to this early toward the next window. */
+        public Job withTolerance(Duration tolerance) {
+            return with("tolerance_ms", tolerance.toMillis());
+        }
+
+        /** Uses up a window only when the task succeeds, so that a later call repeats a failed run. */
+        public Job withRetry() {
+            return with("retry", true);
+        }
+
+        /** Attaches up to 1 KiB of text that others see in the lock's state. */
+        public Job withMetadata(String text) {
+            return with("metadata", Holdfast.quoted(text));
+        }
+
+        /** Sets the length of a run's lease, which is 30 s by default. It does not limit the run. */
+        public Job withTtl(Duration ttl) {
+            return new Job(members, Objects.requireNonNull(ttl, "ttl must not be null"), wait);
+        }
+
+        /** Waits for a run that is in progress elsewhere. With {@link #withRetry}, the caller takes over if that run fails. */
+        public Job withWait(Duration wait) {
+            if (wait.compareTo(Duration.ofMillis(Holdfast.ROUND)) > 0) {
+                throw new IllegalArgumentException("wait must be at most 24 hours, got " + wait);
+            }
+            return new Job(members, ttl, wait);
+        }
+
+        private boolean hasRetry() {
+            return members.containsKey("retry");
+        }
+    }
+
+    public enum Outcome {
+        /** This call has run the task to its end, under the job's lock. */
+        RAN,
+        /** An earlier run has used up the window. */
+        ALREADY_RAN,
+        /** Another caller is running the job. */
+        RUNNING_ELSEWHERE
+    }
+
+    @FunctionalInterface
+    public interface Task<E extends Exception> {
+        void run(Run run) throws E;
+    }
+
+    /** The lock of a run or a leader. Its methods are those of {@link Holdfast.Lock}. */
+    public abstract static sealed class Grant {
+        final Holdfast.Lock lock;
+
+        private Grant(Holdfast.Lock lock) {
+            this.lock = lock;
+        }
+
+        public long token() {
+            return lock.token();
+        }
+
+        public boolean held() {
+            return lock.held();
+        }
+
+        public CompletableFuture<String> lost() {
+            return lock.lost();
+        }
+    }
+
+    public static final class Run extends Grant {
+        private final Instant window;
+
+        private Run(Holdfast.Lock lock, Instant window) {
+            super(lock);
+            this.window = window;
+        }
+
+        /** Returns the scheduled time of this run, or the start of its window. */
+        public Instant window() {
+            return window;
+        }
+    }
+
+    /**
+     * Runs the task in this thread, unless the job has already started in the current window. An exception of the task
+     * records the run as failed, and is rethrown.
+     *
+     * @throws Holdfast.LockLost if the run has lost its lock, even if the task has observed that
+     * @throws IOException if the job could not start, or if the success of a job with retry could not be recorded
+     */
+    public <E extends Exception> Outcome once(String name, Job job, Task<E> task) throws E, IOException, InterruptedException {
+        Objects.requireNonNull(task, "task must not be null");
+        if (Thread.interrupted()) throw new InterruptedException();
+        var start = new JobStart(name, job);
+        try {
+            holdfast.acquire(start, job.wait, new AtomicReference<>());
+        } catch (IOException | InterruptedException failure) {
+            if (start.lock != null) Holdfast.execute(start.lock::release);
+            if (failure != start.notDue) throw failure;
+            return start.isRunning ? Outcome.RUNNING_ELSEWHERE : Outcome.ALREADY_RAN;
+        }
+        try (var lock = start.lock) {
+            task.run(new Run(lock, Instant.ofEpochMilli(Holdfast.number(start.grant, "window_ms", 0))));
+            String receipt = "\"receipt\": " + Holdfast.quoted(Holdfast.text(start.grant, "receipt", ""));
+            // Without retry the window is already used up, so `done` is only a release, and may fail like one.
+            String loss = job.hasRetry() ? recordSuccess(lock, receipt) : lock.closeBy(() -> lock.release("/v1/done", receipt));
+            if (!loss.isEmpty()) throw lock.lose(loss);
+            return Outcome.RAN;
+        }
+    }
+
+    /** Uses up the window and releases the lock. Returns the reason of an earlier loss, or "". */
+    private String recordSuccess(Holdfast.Lock lock, String receipt) throws IOException, InterruptedException {
+        String loss = lock.stopRenewing(); // The router would report the release as a loss.
+        if (!loss.isEmpty()) return loss;
+        change(lock, "/v1/done", receipt);
+        return lock.closeBy(() -> "");
+    }
+
+    /** Sends a request that only the lock's holder may make. */
+    private void change(Holdfast.Lock lock, String path, String fields) throws IOException, InterruptedException {
+        try {
+            holdfast.call("ok", path, "{" + fields + "}", "Idempotency-Key", UUID.randomUUID().toString());
+        } catch (Holdfast.Problem problem) {
+            if (Holdfast.NOT_HELD.contains(problem.code())) throw lock.lose("not-held");
+            throw problem;
+        }
+    }
+
+    /** Requests a run, and then resumes its grant, which gives the lease its whole TTL. */
+    private final class JobStart implements Holdfast.Requests {
+        private final String name;
+        private final Job job;
+        private final long waitEnd;
+        /** The routers at which this call may have used up the window. Only they can repeat its grant. */
+        private final Set<Integer> unanswered = new LinkedHashSet<>();
+        private String key, body;
+        private Map<?, ?> grant;
+        private Holdfast.Lock lock;
+        private IOException notDue;
+        private boolean isRunning;
+
+        JobStart(String name, Job job) {
+            this.name = name;
+            this.job = job;
+            waitEnd = Holdfast.now() + job.wait.toMillis();
+        }
+
+        @Override
+        public Holdfast.Stream send(String key, long wait, long attempt) {
+            if (lock != null) return lock.resume().expectWithin(Holdfast.UNHEARD);
+            if (unanswered.isEmpty() || !key.equals(this.key)) { // A router repeats a response only for the same body.
+                this.key = key;
+                body = job.with("name", Holdfast.quoted(name)).with("ttl_ms", Math.min(job.ttl.toMillis(), FIRST_TTL))
+                    .with("wait_ms", wait).with("resumable", true).members.entrySet().stream()
+                    .map(each -> "\"" + each.getKey() + "\": " + each.getValue()).collect(Collectors.joining(", ", "{", "}"));
+            }
+            String[] headers = {"Idempotency-Key", key, "Accept", "application/json, text/event-stream; heartbeat=2"};
+            if (notDue == null) return holdfast.new Stream("/v1/once", body, headers);
+            return holdfast.new Stream(unanswered.iterator().next(), "/v1/once", body, headers).expectWithin(Holdfast.UNHEARD);
+        }
+
+        @Override
+        public Holdfast.Lock read(Holdfast.Stream stream, Holdfast.Event result) throws IOException {
+            if (lock != null) return readRenewal(stream, result);
+            var data = Holdfast.parsed(result == null ? "" : result.data());
+            if (data.containsKey("receipt")) {
+                grant = data;
+                lock = holdfast.new Lock(name, job.ttl.toMillis(), stream, result.data());
+                notDue = null;
+                if (lock.secret.isEmpty()) throw new Holdfast.Problem(0, Holdfast.TOO_OLD, 0);
+                return null;
+            }
+            // A repeated request starts its wait again, so it can still be queued when the caller's wait is over.
+            boolean isQueued = result == null && !unanswered.isEmpty() && stream.sent < waitEnd && stream.isWaiting();
+            if (notDue == null && (isQueued || Holdfast.text(data, "code", "").equals("not-due"))) {
+                notDue = new Holdfast.Problem(409, "", 0);
+                isRunning = isQueued || Holdfast.text(data, "running", "").equals("true");
+            }
+            if (notDue == null) {
+                if (!Holdfast.text(data, "definite", "").equals("true")) unanswered.add(stream.index);
+                throw stream.failure(result);
+            }
+            unanswered.remove(stream.index);
+            if (unanswered.isEmpty()) throw notDue;
+            return null;
+        }
+
+        private Holdfast.Lock readRenewal(Holdfast.Stream stream, Holdfast.Event result) throws IOException {
+            if (result != null && result.kind().equals("kept")) {
+                lock.extend(stream, result.data());
+                return lock;
+            }
+            if (result == null || !result.kind().equals("lost")) throw stream.failure(result);
+            String reason = Holdfast.field(result.data(), "reason", "");
+            if (reason.equals("left")) throw new IOException("the router has stopped renewing " + name);
+            Holdfast.execute(lock::release);
+            if (!job.hasRetry()) throw lock.lose(reason); // Another request would find the window used up.
+            lock = null;
+            unanswered.clear();
+            throw new Holdfast.Problem(409, "{\"code\": \"lock-lost\", \"detail\": \"the run was lost before it began\"}", 0);
+        }
+    }
+
+    /** A term as the leader. It lasts until it is closed or lost. */
+    public final class Leadership extends Grant implements AutoCloseable {
+        private volatile boolean isClosed;
+
+        private Leadership(Holdfast.Lock lock) {
+            super(lock);
+        }
+
+        /**
+         * Replaces the value that observers see. The token stays the same.
+         *
+         * @throws Holdfast.LockLost if the leadership is lost
+         */
+        public void proclaim(String value) throws IOException, InterruptedException {
+            if (isClosed) throw new IllegalStateException("the leadership of " + lock.name + " is closed");
+            if (!held()) throw lock.lose("not-held");
+            change(lock, "/v1/proclaim", "\"lock_id\": " + Holdfast.quoted(lock.id) + ", \"value\": " + Holdfast.quoted(value));
+        }
+
+        /** Resigns, like {@link Holdfast.Lock#close}. */
+        @Override
+        public void close() {
+            isClosed = true;
+            lock.close();
+        }
+    }
+
+    /**
+     * Waits until this program is the leader, or the thread is interrupted. Candidates lead in the order of their arrival.
+     *
+     * @param value up to 1 KiB of text for observers, such as an address
+     * @param ttl the length of the lease. A dead leader is replaced within twice this time
+     */
+    public Leadership campaign(String name, String value, Duration ttl) throws IOException, InterruptedException {
+        return campaign(name, value, ttl, Duration.ofSeconds(Long.MAX_VALUE));
+    }
+
+    /** The same with a limit, after which it throws a {@link Holdfast.Problem} with the code {@code lock-timeout}. */
+    public Leadership campaign(String name, String value, Duration ttl, Duration wait) throws IOException, InterruptedException {
+        // An election is an exclusive lock whose metadata is the leader's value.
+        return new Leadership(holdfast.hold(name, ttl, wait, Holdfast.Options.exclusive().withMetadata(value)));
+    }
+
+    /** Every later leader has a greater {@code token}. {@code valueBase64} has a value that is not UTF-8. */
+    public record Leader(String value, String valueBase64, long token) {}
+
+    /** Returns the leader, if there is one. Retries for up to 15 s while the service is unavailable. */
+    public Optional<Leader> leader(String name) throws IOException, InterruptedException {
+        return leaderIn(holdfast.call("leader", "/v1/election" + query(name), null));
+    }
+
+    private static Optional<Leader> leaderIn(Map<?, ?> election) {
+        if (!(election.get("leader") instanceof Map<?, ?> leader)) return Optional.empty();
+        return Optional.of(new Leader(
+            Holdfast.text(leader, "value", ""), Holdfast.text(leader, "value_base64", ""), Holdfast.number(leader, "token", 0)));
+    }
+
+    private static String query(String name) {
+        return "?name=" + URLEncoder.encode(name, StandardCharsets.UTF_8).replace("+", "%20");
+    }
+
+    /**
+     * Calls the listener with the current leader, and again whenever the leader or its value changes. The calls come one at
+     * a time, in a thread of the observation. Quick changes may be merged. An exception of the listener is logged.
+     *
+     * @throws IOException if the leader cannot be read now. A later outage only delays the calls
+     */
+    public Observation observe(String name, Consumer<Optional<Leader>> listener) throws IOException, InterruptedException {
+        var observation = new Observation(name, Objects.requireNonNull(listener, "listener must not be null"));
+        leader(name); // The caller gets the error of a wrong name, key or URL.
+        observation.thread.start();
+        return observation;
+    }
+
+    public final class Observation implements AutoCloseable {
+        private final CompletableFuture<Void> ended = new CompletableFuture<>();
+        private final String name;
+        private final Consumer<Optional<Leader>> listener;
+        private final Thread thread = Holdfast.daemon(this::run, "holdfast-observer");
+        /** The listener's last argument, or null. Every new stream starts with the current leader. */
+        private Optional<Leader> last;
+
+        private Observation(String name, Consumer<Optional<Leader>> listener) {
+            this.name = name;
+            this.listener = listener;
+        }
+
+        /** Completes when the observation is closed. It fails if the service refuses to go on, as after a key's revocation. */
+        public CompletableFuture<Void> ended() {
+            return ended.copy();
+        }
+
+        /** Ends the observation, and interrupts a call of the listener that is in progress in another thread. */
+        @Override
+        public void close() {
+            if (ended.complete(null) && Thread.currentThread() != thread) thread.interrupt();
+        }
+
+        private void run() {
+            try {
+                follow();
+            } catch (Holdfast.Problem | InterruptedException | RuntimeException | Error failure) {
+                if (ended.completeExceptionally(failure)) log("stopped observing " + name, failure);
+            }
+        }
+
+        private void follow() throws Holdfast.Problem, InterruptedException {
+            for (long pause = Holdfast.PAUSE_MIN; ; pause = Math.min(2 * pause, Holdfast.PAUSE_MAX)) {
+                long retryAfter = 0;
+                try (var stream = holdfast.new Stream("/v1/observe" + query(name), null)) {
+                    var event = stream.next(Holdfast.UNHEARD);
+                    while (event != null && event.kind().equals("leader")) {
+                        pause = Holdfast.PAUSE_MIN;
+                        deliver(leaderIn(Holdfast.parsed(event.data())));
+                        if (ended.isDone()) return;
+                        event = stream.expectWithin(Holdfast.SILENCE_MAX).nextUnlessSilent(Long.MAX_VALUE);
+                    }
+                    if (stream.failure(event) instanceof Holdfast.Problem problem) {
+                        if (!problem.isTemporary()) throw problem;
+                        retryAfter = problem.retryAfter;
+                    }
+                    stream.blameRouter();
+                }
+                Thread.sleep(Holdfast.withJitter(pause) + retryAfter);
+            }
+        }
+
+        private void deliver(Optional<Leader> leader) {
+            if (leader.equals(last) || ended.isDone()) return;
+            last = leader;
+            try {
+                listener.accept(leader);
+            } catch (RuntimeException failure) {
+                log("a listener of " + name + " has failed", failure);
+            }
+        }
+
+        private static void log(String text, Throwable failure) {
+            System.getLogger("holdfast").log(Level.ERROR, text, failure);
+        }
+    }
+}
