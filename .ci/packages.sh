@@ -40,6 +40,9 @@ install_optional_programs() {
   command -v npm >/dev/null || need+=(npm)
   command -v go >/dev/null || need+=(golang-go)
   command -v javac >/dev/null || need+=(default-jdk-headless)
+  for package in libspring-context-java libspring-expression-java; do
+    is_installed "$package" || need+=("$package")
+  done
   ruby -rasync -e '' 2>/dev/null || need+=(ruby ruby-async)
   # For alerts, dashboards and the other files of infra/.
   command -v prometheus >/dev/null && command -v promtool >/dev/null || need+=(prometheus)

@@ -117,12 +117,20 @@ def test_composer_installs_the_archive(dist: Path, settings: dict[str, str], tmp
     assert_token(run("php", "main.php", cwd=tmp_path, **settings))
 
 
-def test_java_program_in_a_package_imports_the_jar(dist: Path, settings: dict[str, str], tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "printed"), [("Nightly", "page 99"), ("Billing", "RAN"), ("Scheduler", "led by 10.0.0.1:80")]
+)
+def test_java_program_in_a_package_imports_the_jar(
+    dist: Path, settings: dict[str, str], tmp_path: Path, name: str, printed: str
+) -> None:
     """Maven would download its plugins, so the JDK stands in for it."""
     jar = dist / f"{NAME}.jar"
-    (tmp_path / "Nightly.java").write_text(f"package example;\nimport holdfast.Holdfast;\n{example('java', 'java')}")
-    run("javac", "-cp", jar, "-d", ".", "Nightly.java", cwd=tmp_path)
-    assert_token(run("java", "-cp", f"{jar}:.", "example.Nightly", cwd=tmp_path, **settings))
+    (source,) = (text for text in blocks((LANGUAGES / "java/README.md").read_text(), "java") if f"class {name}" in text)
+    (tmp_path / f"{name}.java").write_text(f"package example;\nimport holdfast.*;\n{source}")
+    run("javac", "-cp", jar, "-d", ".", f"{name}.java", cwd=tmp_path)
+    output = run("java", "-cp", f"{jar}:.", f"example.{name}", cwd=tmp_path, **settings)
+    assert_token(output)
+    assert re.search(rf"^{printed}", output, re.MULTILINE), output
 
 
 def test_jar_has_its_pom_the_licence_and_classes_for_java_17(dist: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -51,7 +52,7 @@ class Main {
 
 
 def build(source, folder, package=""):
-    """Compile a program that uses the client, and return its command."""
+    """Compile a program with ``Holdfast.java`` alone, and return its command."""
     (folder / "Main.java").write_text(source)
     (folder / "Holdfast.java").write_text(package + (CLIENTS / "java/Holdfast.java").read_text())
     subprocess.run(["javac", "-d", ".", "Holdfast.java", "Main.java"], cwd=folder, check=True)
@@ -120,8 +121,79 @@ class TestOptions(OptionTests):
 
 
 def test_semaphore_in_the_readme_runs(cluster, tmp_path):
-    example = blocks((CLIENTS / "java/README.md").read_text(), "java")[-1]
+    example = blocks((CLIENTS / "java/README.md").read_text(), "java")[1]
     main = f"public static void main(String[] args) throws Exception {{ var holdfast = new Holdfast(); {example} }}"
     with Program(build(f"import java.time.Duration; class Main {{ {main} }}", tmp_path), cluster) as running:
         assert running.said().startswith("report 7 on ")
         assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.
+
+
+SPRING_JARS = [
+    Path(f"/usr/share/java/{name}.jar")
+    for name in ("commons-logging", *(f"spring3-{part}" for part in ("core", "beans", "context", "aop", "expression")))
+]
+SPRING = """
+import java.time.*;
+import java.util.*;
+import java.util.concurrent.ScheduledFuture;
+import org.springframework.context.support.StaticApplicationContext;
+import org.springframework.scheduling.Trigger;
+import org.springframework.scheduling.annotation.*;
+import org.springframework.scheduling.concurrent.ConcurrentTaskScheduler;
+import org.springframework.scheduling.support.SimpleTriggerContext;
+
+public class Main {
+    final Recipes recipes = new Recipes(new Holdfast());
+
+    EXAMPLE
+
+    void sendInvoices(long token) {
+        System.out.println("sent");
+    }
+
+    /** Prints the first time after a Friday's run, and fires twice without waiting for it. */
+    public static class Timer extends ConcurrentTaskScheduler {
+        @Override
+        public ScheduledFuture<?> schedule(Runnable task, Trigger trigger) {
+            var friday = Date.from(Instant.parse("2027-03-26T05:00:01Z"));
+            System.out.println(trigger.nextExecutionTime(new SimpleTriggerContext(friday, friday, friday)).toInstant());
+            task.run();
+            task.run();
+            return null;
+        }
+    }
+
+    public static void main(String[] args) {
+        try (var context = new StaticApplicationContext()) {
+            context.registerSingleton("scheduling", ScheduledAnnotationBeanPostProcessor.class);
+            context.registerSingleton("timer", Timer.class);
+            context.registerSingleton("billing", Main.class);
+            context.refresh();
+        }
+    }
+}
+"""
+
+
+def run_with_recipes(source, cluster, folder, jars=()):
+    """Run a program with both files of the client, and return its lines."""
+    (folder / "Main.java").write_text(source)
+    path = ":".join(map(str, [folder, *jars]))
+    subprocess.run(["javac", "-cp", path, "-d", folder, folder / "Main.java", *CLIENTS.glob("java/*.java")], check=True)
+    with Program(["java", "-XX:TieredStopAtLevel=1", "-cp", path, "Main"], cluster) as running:
+        lines = list(iter(running.said, "(the end)"))
+        assert running.process.wait(PATIENCE_S) == 0, lines
+        return lines
+
+
+@needs(lambda: "" if all(jar.exists() for jar in SPRING_JARS) else "libspring-context-java is not installed")
+def test_example_for_spring_runs_once_when_its_timer_fires_twice(cluster, tmp_path):
+    pages = [CLIENTS / "java/README.md", *CLIENTS.parents[1].glob("docs/guide/*.md")]
+    (example,) = {text for page in pages for text in blocks(page.read_text(), "java") if "@Scheduled" in text}
+    source = SPRING.replace("EXAMPLE", example.replace('"billing"', '"billing in Spring"'))
+    assert run_with_recipes(source, cluster, tmp_path, SPRING_JARS) == ["2027-03-29T04:00:00Z", "sent"]
+
+
+def test_recipes_follow_javas_habits(cluster, tmp_path):
+    source = Path(__file__).with_name("Habits.java").read_text()
+    assert run_with_recipes(source, cluster, tmp_path) == ["jobs", "elections", "observers"]
