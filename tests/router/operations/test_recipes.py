@@ -59,6 +59,13 @@ async def test_name_of_a_claim_whose_response_was_lost_is_claimed_again(one, two
     assert (again.name, again.token > lost.token) == ("b/1", True)
 
 
+async def test_job_repeated_at_another_router_keeps_a_grant_whose_lease_needs_a_top_up(one, two):
+    job = op.Once(name="topped up", every_ms=8000 * HOUR_MS, retry=True, ttl_ms=10_000, wait_ms=2000)
+    first = await one("once", job, b"t")
+    await asyncio.sleep(0.7)  # more than the part of the TTL that needs no top-up
+    assert (await two("once", job, b"t")).token == first.token
+
+
 async def test_simultaneous_copies_of_a_job_start_it_once_and_keep_its_lock(one, two):
     job = op.Once(name="copies", every_ms=8000 * HOUR_MS)
     results = await asyncio.gather(one("once", job, b"j"), two("once", job, b"j"), return_exceptions=True)
