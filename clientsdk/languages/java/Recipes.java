@@ -115,9 +115,9 @@ public final class Recipes {
     public enum Outcome {
         /** This call has run the task to its end, under the job's lock. */
         RAN,
-        /** An earlier run has used up the window. */
-        ALREADY_RAN,
-        /** Another caller is running the job. */
+        /** Another run has used up the window. Without retry, that run may have failed or still be in progress. */
+        ALREADY_STARTED,
+        /** The job is due, but another caller is running it. */
         RUNNING_ELSEWHERE
     }
 
@@ -177,7 +177,7 @@ public final class Recipes {
         } catch (IOException | InterruptedException failure) {
             if (start.lock != null) Holdfast.execute(start.lock::release);
             if (failure != start.notDue) throw failure;
-            return start.isRunning ? Outcome.RUNNING_ELSEWHERE : Outcome.ALREADY_RAN;
+            return start.isRunning ? Outcome.RUNNING_ELSEWHERE : Outcome.ALREADY_STARTED;
         }
         try (var lock = start.lock) {
             task.run(new Run(lock, Instant.ofEpochMilli(Holdfast.number(start.grant, "window_ms", 0))));

@@ -36,7 +36,7 @@ class Main {
             expect(Recipes.Outcome.RUNNING_ELSEWHERE, RECIPES.once(name, job, other -> expect("no run", other)));
         }));
         expect(false, HOLDFAST.get(name).held());
-        expect(Recipes.Outcome.ALREADY_RAN, RECIPES.once(name, job, run -> expect("no run", run)));
+        expect(Recipes.Outcome.ALREADY_STARTED, RECIPES.once(name, job, run -> expect("no run", run)));
 
         thrown(IllegalArgumentException.class, () -> Recipes.Job.cron("0 6 * * *", ZoneOffset.ofHours(2)));
         thrown(IllegalArgumentException.class, () -> job.withWait(Duration.ofDays(2)));

@@ -4,6 +4,7 @@ import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.time.Duration;
 import java.time.ZoneId;
+import java.util.Base64;
 import java.util.HexFormat;
 import java.util.Optional;
 
@@ -46,7 +47,10 @@ class Participant {
     }
 
     static String describe(Optional<Recipes.Leader> leader) {
-        return leader.map(it -> "leader " + it.token() + " x" + HexFormat.of().formatHex(it.value().getBytes(UTF_8))).orElse("none");
+        if (leader.isEmpty()) return "none";
+        var it = leader.get();
+        var value = it.valueBase64().isEmpty() ? it.value().getBytes(UTF_8) : Base64.getDecoder().decode(it.valueBase64());
+        return "leader " + it.token() + " x" + HexFormat.of().formatHex(value);
     }
 
     static String run(String[] args) throws Exception {

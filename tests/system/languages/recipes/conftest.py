@@ -9,7 +9,7 @@ import pytest
 from tests.support.optional import require
 
 from ..scenario import Program
-from .programs import HERE, NEEDS, build
+from .programs import NEEDS, build
 
 
 @pytest.fixture(scope="session")
@@ -23,8 +23,6 @@ def start_in(command_of, cluster):
 
     def start(language, *arguments, url=""):
         require(*NEEDS[language])
-        if language == "java" and not (HERE / "Participant.java").exists():
-            pytest.skip("Java has no program yet")
         command = [*command_of(language), *map(str, arguments)]
         return stack.enter_context(Program(command, cluster, url, PIPE))
 

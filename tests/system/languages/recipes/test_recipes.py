@@ -126,15 +126,18 @@ def test_job_with_retry_is_not_recorded_after_a_loss(once, cluster, name):
 
 
 @pytest.mark.parametrize(
-    "options",
+    ("start", "options"),
     [
-        {"every_ms": 0},
-        {"timezone": "Mars/Olympus"},
-        {"every_ms": 0, "schedule": "0 6 * * *"},
-        {"every_ms": 0, "schedule": "0 25 * * *", "timezone": "UTC"},
-        {"schedule": "0 6 * * *", "timezone": "UTC"},
+        pytest.param("go", {"every_ms": 0}, id="go-no window"),
+        pytest.param("go", {"timezone": "Mars/Olympus"}, id="go-unknown zone"),
+        pytest.param("go", {"every_ms": 0, "schedule": "0 6 * * *"}, id="go-no zone"),
+        pytest.param("go", {"every_ms": 0, "schedule": "0 25 * * *", "timezone": "UTC"}, id="go-bad hour"),
+        pytest.param("go", {"schedule": "0 6 * * *", "timezone": "UTC"}, id="go-both"),
+        # Java's types rule out the other mistakes.
+        pytest.param("java", {"every_ms": 0}, id="java-no window"),
+        pytest.param("java", {"every_ms": 0, "schedule": "0 25 * * *", "timezone": "UTC"}, id="java-bad hour"),
     ],
-    ids=["no window", "unknown zone", "no zone", "bad hour", "both"],
+    indirect=["start"],
 )
 def test_bad_job_is_refused(once, cluster, name, options):
     assert once(**options).said(10) in REFUSALS
