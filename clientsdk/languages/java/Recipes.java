@@ -45,7 +45,7 @@ public final class Recipes {
             return new Job(Map.of(member, json), Duration.ofSeconds(30), Duration.ZERO);
         }
 
-        /** Runs once for each time of a cron expression with five fields, such as {@code 0 6 * * mon-fri}. */
+        /** Runs once for each time of a cron expression, such as {@code 0 6 * * mon-fri}. A sixth field, for seconds, comes first. */
         public static Job cron(String schedule, ZoneId zone) {
             return of("schedule", Holdfast.quoted(schedule)).in(zone);
         }

@@ -40,8 +40,8 @@ class Main {
 
         thrown(IllegalArgumentException.class, () -> Recipes.Job.cron("0 6 * * *", ZoneOffset.ofHours(2)));
         thrown(IllegalArgumentException.class, () -> job.withWait(Duration.ofDays(2)));
-        var withSeconds = Recipes.Job.cron("0 0 6 * * MON-FRI", ZoneOffset.UTC);
-        expect("invalid-argument", thrown(Holdfast.Problem.class, () -> RECIPES.once(name, withSeconds, run -> {})).code());
+        var badHour = Recipes.Job.cron("0 25 * * *", ZoneOffset.UTC);
+        expect("invalid-argument", thrown(Holdfast.Problem.class, () -> RECIPES.once(name, badHour, run -> {})).code());
     }
 
     static void elections() throws Exception {
