@@ -44,8 +44,9 @@ def test_version_matches_installed_package() -> None:
         holdfast.lokc  # type: ignore[attr-defined]  # noqa: B018 - the lookup itself is under test
 
 
-def test_import_does_not_load_package_metadata() -> None:
-    look = "import sys, holdfast; sys.exit('importlib.metadata' in sys.modules)"
+@pytest.mark.parametrize("module", ["importlib.metadata", "cronsim"])
+def test_import_does_not_load_what_few_programs_need(module: str) -> None:
+    look = f"import sys, holdfast; sys.exit({module!r} in sys.modules)"
     # Run without the site hooks of installed packages, which may import importlib.metadata themselves.
     places = [str(Path(holdfast.__file__).parents[1]), *filter(None, sys.path)]
     paths = {"PYTHONPATH": os.pathsep.join(places)}

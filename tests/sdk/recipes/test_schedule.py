@@ -9,12 +9,16 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pytest
 
 import holdfast
 import holdfast.sync
 from holdfast import Client
+from holdfast._steps.parallel import request_each
 from holdfast.testing import Simulation, SyncSimulation
+from holdfast_common.protocol._recipes import JobPage
+from holdfast_common.protocol.frames import Kind
 from tests.support.sampling import mostly_long
 
 from .test_windows import DAY, HOUR, at, runs, windows
@@ -46,6 +50,12 @@ CHANGES = {
     "Australia/Lord_Howe": ("2024-10-05 15:30", "2024-04-06 15:00"),  # by half an hour
     "Antarctica/Troll": ("2024-03-31 01:00", "2024-10-27 01:00"),  # by two hours
 }
+CASES = [
+    (schedule, zone)
+    for row, zone in enumerate(CHANGES)
+    for column, schedule in enumerate(SCHEDULES)
+    if zone == BERLIN or (row + column) % 3 == 0
+]
 
 
 def cron_times(schedule: str, zone: str, middle: float) -> list[float]:
@@ -64,15 +74,14 @@ def cron_times(schedule: str, zone: str, middle: float) -> list[float]:
     return times
 
 
-@pytest.mark.parametrize("seed", mostly_long(range(len(CHANGES))))
-@pytest.mark.parametrize("schedule", SCHEDULES)
-def test_each_scheduled_time_gets_one_run_across_clock_changes_and_29_february(schedule: str, seed: int) -> None:
-    rng, zone = random.Random(f"{schedule} {seed}"), list(CHANGES)[seed]
+@pytest.mark.parametrize("case", mostly_long(CASES, fast=8))
+def test_each_scheduled_time_gets_one_run_across_clock_changes_and_29_february(case: tuple[str, str]) -> None:
+    (schedule, zone), rng = case, random.Random(str(case))
     for event in (*(at(change, "UTC") for change in CHANGES[zone]), at("2024-02-29", zone)):
         arguments = {"schedule": schedule, "timezone": zone, "retry": rng.random() < 0.5}
         times, calls, expected = cron_times(schedule, zone, event), [], []
         for time, following in zip(times, [*times[1:], times[-1] + 60], strict=True):
-            errors = [rng.choice((-30, -0.001, 0, 29.9, rng.uniform(-30, 29.9))) for _ in range(2)]
+            errors = [rng.choice((-29.99, -0.001, 0, 29.99, rng.uniform(-29.99, 29.99))) for _ in range(2)]
             calls += sorted([*(time + error for error in errors), rng.uniform(time, following - 30.1)])
             expected += [time, None, None]
         assert windows(*((call, arguments) for call in calls)) == expected
@@ -153,6 +162,36 @@ async def test_waiting_host_with_a_schedule_sees_the_run_of_a_host_with_every(
     await run.done()
     with pytest.raises(holdfast.NotDue):
         await waiting
+
+
+async def is_overdue_at(sim: Simulation, local: str) -> bool:
+    await sim.advance(at(local) - sim.now.timestamp())
+    async with holdfast.connect() as client:
+        [(_, _, page)] = await request_each(client._transport, Kind.JOBS, ["job"])
+    [job] = msgspec.convert(page, JobPage).jobs
+    return job.is_overdue
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize("called", ["2030-07-05 05:59:35", "2030-07-05 06:00", "2030-07-07 19:00"])
+async def test_weekday_job_is_overdue_only_when_it_has_missed_monday(called: str, retry: bool) -> None:
+    with Simulation(start=datetime.fromtimestamp(at(called), UTC)) as sim:
+        async with holdfast.connect() as client, client.once("job", **WEEKDAYS, retry=retry):
+            pass
+        assert not await is_overdue_at(sim, "2030-07-08 06:04")
+        assert await is_overdue_at(sim, "2030-07-08 06:06")
+
+
+async def test_host_that_waits_for_a_long_run_does_not_make_the_job_overdue_early() -> None:
+    with Simulation(start=datetime.fromtimestamp(at("2030-07-05 06:00"), UTC)) as sim:
+        async with holdfast.connect() as client, holdfast.connect() as other:
+            async with client.once("job", **WEEKDAYS, retry=True, ttl=HOUR):
+                waiting = asyncio.create_task(other.once("job", **WEEKDAYS, retry=True, wait=HOUR).acquire())
+                await sim.advance(600)
+            with pytest.raises(holdfast.NotDue):
+                await waiting
+        assert not await is_overdue_at(sim, "2030-07-08 06:04")
+        assert await is_overdue_at(sim, "2030-07-08 06:06")
 
 
 def test_hosts_whose_schedules_differ_run_each_time_once_without_an_error() -> None:

@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from math import inf
+from zlib import crc32
 
 import holdfast
 from holdfast._steps.once import CLOCK_ALLOWANCE_MS
@@ -22,6 +23,8 @@ from tests.simulation.watch import Ask, Watch
 DAY_S = 86_400.0
 DAILY_WAIT_S = 900.0
 """The wait of a daily job. It is longer than the time for which a group remembers a client."""
+SCHEDULES = {1.0: "* * * * * *", DAY_S: "@daily"}
+"""The schedule that has the same windows as a period. Half of the programs pass it instead."""
 
 
 class JobFailed(Exception):
@@ -60,8 +63,12 @@ class Jobs(Recipe):
         if step.number == 3 and step.name == "job":
             return await self._run_daily(program, step)
         job, began, wall_s = self._jobs[step.name], self.world.now, program.process.wall_s()
+        windows = {"every": job.every}
+        if job.every in SCHEDULES and crc32(program.who.encode()) % 2:
+            windows = {"schedule": SCHEDULES[job.every], "timezone": "UTC", "tolerance": 0}
+            self.reached("job called with a schedule")
         once = program.client.once(
-            step.name, every=job.every, retry=job.retry, ttl=step.ttl, wait=step.wait, metadata=program.who
+            step.name, **windows, retry=job.retry, ttl=step.ttl, wait=step.wait, metadata=program.who
         )
         finished: list[int] = []
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import grpc
 import pytest
@@ -179,6 +181,16 @@ async def test_job_started_by_many_callers_at_once_runs_once_and_the_sdk_skips_i
     assert not await sdk.once(name, every=YEAR_MS / 1000).acquire(blocking=False)
 
 
+async def test_job_with_a_schedule_runs_once_for_its_latest_time_and_the_sdk_skips_it(call, sdk, name):
+    scheduled = datetime.now(ZoneInfo("Asia/Kolkata")).replace(second=0, microsecond=0) - timedelta(hours=1)
+    job = {"schedule": f"{scheduled.minute} {scheduled.hour} * * *", "timezone": "Asia/Kolkata"}
+    run = await call("once", name=name, **job)
+    assert run["window_ms"] == scheduled.timestamp() * 1000
+    await call("done", receipt=run["receipt"])
+    await refused("not-due", call("once", name=name, **job))
+    assert not await sdk.once(name, **job).acquire(blocking=False)
+
+
 async def test_job_with_retry_runs_again_until_its_success_is_recorded(call, name):
     job = {"name": name, "every_ms": YEAR_MS, "retry": True, "timezone": "Europe/Berlin"}
     failed = await call("once", **job)
@@ -296,6 +308,9 @@ async def test_caller_that_leaves_while_waiting_gets_no_lock(connect, operator, 
         ("invalid-argument", "once", {"name": "a"}),
         ("invalid-argument", "once", {"name": "a", "every_ms": 1000, "timezone": "Europe/Nowhere"}),
         ("invalid-argument", "once", {"name": "a", "every_ms": 1000, "offset_ms": 1000}),
+        ("invalid-argument", "once", {"name": "a", "schedule": "@daily"}),
+        ("invalid-argument", "once", {"name": "a", "schedule": "0 0 30 2 *", "timezone": "UTC"}),
+        ("invalid-argument", "once", {"name": "a", "schedule": "@daily", "timezone": "UTC", "every_ms": 1000}),
         ("invalid-argument", "claim", {}),
         ("invalid-argument", "claim", {"prefix": "a"}),
         ("invalid-argument", "claim", {"prefix": "a/", "names": ["a/1"]}),

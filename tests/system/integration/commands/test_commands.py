@@ -146,6 +146,14 @@ def test_once_a_day_window_follows_its_options(
     assert before - 86_400 < int(done.stdout) - early_s <= time.time()
 
 
+def test_command_with_a_schedule_runs_once_for_its_latest_time(settings: dict[str, str], name: str) -> None:
+    scheduled = int(time.time()) // 3600 * 3600 - 3600
+    options = ["--schedule", f"0 {time.gmtime(scheduled).tm_hour} * * *", "--timezone", "UTC"]
+    arguments = ["lock", name, *options, "--", "sh", "-c", "echo $HOLDFAST_LOCK_WINDOW"]
+    results = [holdfast(*arguments, environment=settings) for _ in range(2)]
+    assert [(each.returncode, each.stdout) for each in results] == [(0, f"{scheduled}\n"), (0, "")]
+
+
 def test_command_that_cannot_start_leaves_its_window_unused(
     settings: dict[str, str], name: str, tmp_path: Path
 ) -> None:
@@ -310,6 +318,8 @@ async def test_break_frees_lock_for_next_holder(settings: dict[str, str], name: 
         (["lock", "a", "--timezone", "UTC", "--", "true"], "--timezone needs --once-per"),
         (["lock", "a", "--once-per", "1d", "--timezone", "Nowhere/Land", "--", "true"], "Nowhere/Land"),
         (["lock", "a", "--once-per", "1h", "--tolerance", "1h", "--", "true"], "tolerance"),
+        (["lock", "a", "--schedule", "@daily", "--", "true"], "--timezone"),
+        (["lock", "a", "--schedule", "0 24 * * *", "--timezone", "UTC", "--", "true"], "hour"),
         (["lock", "a"], "CMD"),
         (["lock", "a", "ls", "-l"], "holdfast lock a -- ls -l"),
         (["lock", "--ttl", "5s", "a", "--shared", "grep", "--wait", "5s"], "--ttl 5s a --shared -- grep --wait 5s"),

@@ -241,4 +241,5 @@ def test_command_imports_only_what_it_uses(settings, name, words, modules):
     output = subprocess.check_output(command, env=settings, text=True, timeout=50)
     assert set(re.findall(r"holdfast_cli\.commands\.([a-z]+)", output)) == {"catalog", *modules}
     unused = {"pydantic", "rich", "importlib.metadata", "holdfast.admin", "holdfast_common.servers"}
+    unused |= {"cronsim", "holdfast._steps.schedule"}
     assert unused & set(output.split()) == set()
