@@ -96,6 +96,8 @@ def test_each_scheduled_time_gets_one_run_across_clock_changes_and_29_february(c
         ("@monthly", "2030-02-01"),
         ("@yearly", "2030-01-01"),
         ("15 0 6 ? * MON", "2030-02-11 06:00:15"),
+        ("0 6 * * SAT-SUN", "2030-02-10 06:00"),
+        ("0 6 * * sun-sun", "2030-02-10 06:00"),
         ("0 0 * mar sun#1", "2029-03-04"),
     ],
 )
