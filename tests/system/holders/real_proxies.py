@@ -92,7 +92,7 @@ class NetworkStage(Stage):
             "HOLDFAST_HTTP_URL": f"https://{host}:{http_port}",
             "HOLDFAST_GRPC": f"{host}:8422",
             "HOLDFAST_RESP_URL": f"rediss://{host}:8423",
-            **_trust(self.cluster.authority),
+            **trust_variables(self.cluster.authority),
         }
 
     def _start_proxy(self) -> subprocess.Popen:
@@ -115,7 +115,7 @@ def _is_open(host: str, port: int) -> bool:
         return probe.connect_ex((host, port)) == 0
 
 
-def _trust(ca: Path) -> dict[str, str]:
+def trust_variables(ca: Path) -> dict[str, str]:
     """Return the variables with which the clients of all languages trust a CA."""
     store, password = ca.with_suffix(".p12"), "public"
     if shutil.which("keytool"):

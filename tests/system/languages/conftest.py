@@ -10,6 +10,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 
+from .gateway import Gateway, run_gateway
 from .workers import Client, build
 
 
@@ -23,3 +24,15 @@ def cluster() -> Iterator[LocalCluster]:
 def clients() -> Iterator[list[Client]]:
     with tempfile.TemporaryDirectory() as folder:  # Other users cannot enter pytest's own folders.
         yield build(Path(folder))
+
+
+@pytest.fixture(scope="session")
+def languages(clients: list[Client]) -> list[Client]:
+    """The clients with their default options."""
+    return [client for client in clients if " " not in client.name]
+
+
+@pytest.fixture(scope="package")
+def gateway(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
+    with run_gateway(tmp_path_factory.mktemp("gateway"), cluster.http_url) as gateway:
+        yield gateway

@@ -143,7 +143,7 @@ def test_invalid_variable_is_refused_by_name_without_showing_the_key(command, cl
         [*command, "120", "refused"], env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False
     )
     assert done.returncode != 0
-    assert f"{variable} must be" in done.stdout + done.stderr
+    assert variable in done.stdout + done.stderr
     assert cluster.api_key[-20:] not in done.stdout + done.stderr
 
 

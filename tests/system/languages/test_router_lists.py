@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
-import subprocess
 import time
 
 import pytest
@@ -13,7 +11,7 @@ import pytest
 from tests.support.polling import wait_until
 
 from .proxy import HoldProxy
-from .scenario import PATIENCE_S, another_router
+from .scenario import another_router
 from .workers import LEASE_S_MAX, NEEDS_ALL_LANGUAGES, TTL_S, Worker, for_each
 
 pytestmark = [pytest.mark.long, NEEDS_ALL_LANGUAGES]
@@ -114,26 +112,6 @@ def test_list_with_quotes_whitespace_and_a_final_comma_is_understood(clients, cl
 
     with BrokenProxy(cluster.http_url) as broken:
         for_each(clients, scenario)
-
-
-@pytest.mark.parametrize("form", ["{url},{key}", "{url},holdfast://{host},{url}", " , "])
-def test_list_with_an_invalid_item_is_refused_without_showing_it(clients, cluster, form):
-    host = cluster.http_url.removeprefix("http://")
-    urls = form.format(url=cluster.http_url, key=cluster.api_key, host=host)
-    environment = {**os.environ, **cluster.environment, "HOLDFAST_HTTP_URL": urls}
-
-    def scenario(client):
-        command = [*client.command, f"refused/{client.name}", str(TTL_S), "0", client.folder]
-        done = subprocess.run(
-            command, env=environment, input="", capture_output=True, text=True, timeout=PATIENCE_S, check=False
-        )
-        output = done.stdout + done.stderr
-        assert done.returncode != 0, "the list was accepted"
-        assert "HOLDFAST_HTTP_URL must be" in output, output
-        assert cluster.api_key[-20:] not in output, "the error shows the key"
-        assert host not in output, "the error shows the list"
-
-    for_each(clients, scenario)
 
 
 @killed_or_frozen

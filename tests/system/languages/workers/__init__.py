@@ -28,7 +28,7 @@ from holdfast.cluster import LocalCluster
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 
-from ..scenario import CLIENTS, Program, build_go, php_curl, state
+from ..scenario import CLIENTS, PATIENCE_S, Program, build_go, php_curl, state
 
 HERE = Path(__file__).parent
 NEEDS_ALL_LANGUAGES = needs("go", "javac", "node", "php", php_curl, "ruby", "curl")
@@ -77,13 +77,25 @@ def build(folder: Path) -> list[Client]:
 
 def for_each(clients: Sequence[Client], scenario: Callable[[Client], object]) -> None:
     """Run the scenario for all clients concurrently, and fail with a line for each client that has failed."""
-    with ThreadPoolExecutor(len(clients)) as pool:
+    with ThreadPoolExecutor(len(clients) or 1) as pool:
         runs = {client.name: pool.submit(scenario, client) for client in clients}
     errors = {name: error for name, run in runs.items() if (error := run.exception())}
     for name, error in errors.items():
         print(f"{name}:", *traceback.format_exception(error))
     if errors:
         pytest.fail("\n".join(f"[{name}] {error!r}" for name, error in errors.items()), pytrace=False)
+
+
+def error_of(client: Client, cluster: LocalCluster, url: str | None, **variables: str) -> str:
+    """Return the output of a program that must fail at once, although it would wait for ten minutes."""
+    environment = {**os.environ, **cluster.environment, "HOLDFAST_HTTP_URL": url, **variables}
+    done = subprocess.run(
+        [*client.command, f"refused/{client.name}", str(TTL_S), "0", client.folder],
+        env={name: value for name, value in environment.items() if value is not None},
+        input="", capture_output=True, text=True, timeout=PATIENCE_S, check=False,
+    )  # fmt: skip
+    assert done.returncode != 0, "the program has succeeded"
+    return done.stdout + done.stderr
 
 
 class Worker(Program):
@@ -97,13 +109,14 @@ class Worker(Program):
         *,
         step_s: float = 0.05,
         prefix: Sequence[str | Path] = (),
+        **variables: str,
     ) -> None:
         self._cluster = cluster
         self._id = uuid.uuid4().hex
         self._finish = client.folder / self._id
         self._name = f"{client.name}/{self._id}"
         command = [*prefix, *client.command, self._name, TTL_S, step_s, self._finish]
-        super().__init__(list(map(str, command)), cluster, url, subprocess.PIPE, WORKER_ID=self._id)
+        super().__init__(list(map(str, command)), cluster, url, subprocess.PIPE, WORKER_ID=self._id, **variables)
 
     def await_grant(self) -> None:
         line = self.said()
