@@ -177,6 +177,11 @@ public final class Recipes {
         } catch (IOException | InterruptedException failure) {
             if (start.lock != null) Holdfast.execute(start.lock::release);
             if (failure != start.notDue) throw failure;
+            // A skip would mean that another caller has run the job.
+            if (start.doubt != null && !job.hasRetry()) {
+                if (Holdfast.NOT_HELD.contains(start.doubt.code())) throw new Holdfast.LockLost(name, "not-held");
+                throw start.doubt;
+            }
             return start.isRunning ? Outcome.RUNNING_ELSEWHERE : Outcome.ALREADY_STARTED;
         }
         try (var lock = start.lock) {
@@ -218,6 +223,8 @@ public final class Recipes {
         private Map<?, ?> grant;
         private Holdfast.Lock lock;
         private IOException notDue;
+        /** The error of an attempt that may have used up the window. */
+        private Holdfast.Problem doubt;
         private boolean isRunning;
 
         JobStart(String name, Job job) {
@@ -251,6 +258,8 @@ public final class Recipes {
                 if (lock.secret.isEmpty()) throw new Holdfast.Problem(0, Holdfast.TOO_OLD, 0);
                 return null;
             }
+            if (stream.failure(result) instanceof Holdfast.Problem problem
+                && (problem.code().equals("outcome-unknown") || Holdfast.NOT_HELD.contains(problem.code()))) doubt = problem;
             // A repeated request starts its wait again, so it can still be queued when the caller's wait is over.
             boolean isQueued = result == null && !unanswered.isEmpty() && stream.sent < waitEnd && stream.isWaiting();
             if (notDue == null && (isQueued || Holdfast.text(data, "code", "").equals("not-due"))) {

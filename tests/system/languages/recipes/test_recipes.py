@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
+import threading
 import time
 from datetime import datetime
+from contextlib import contextmanager
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -77,6 +81,31 @@ def lose_response(proxy, path):
 
     proxy.should_cut = should_cut
     return cuts
+
+
+@contextmanager
+def router_that_refuses(*codes):
+    """Respond with each of these problems in turn, and then repeat the last one. A code of None means no response."""
+    left = list(codes)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            if code := left.pop(0) if len(left) > 1 else left[0]:
+                status = 504 if code == "outcome-unknown" else 409
+                body = json.dumps({"status": status, "code": code, "definite": code == "not-due"}).encode()
+                self.send_response(status)
+                self.send_header("Content-Type", "application/problem+json")
+                self.send_header("Content-Length", str(len(body)))
+                self.end_headers()
+                self.wfile.write(body)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
 
 
 @pytest.mark.parametrize("retry", [False, True])
@@ -159,6 +188,14 @@ def test_client_returns_to_the_router_that_has_used_up_the_window(once, cluster)
         cuts = lose_response(first, "/v1/once")
         assert outcome_of(once(url=f"{first.url},{second}")) == "ran"
     assert cuts
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(("code", "error"), [("outcome-unknown", "error outcome-unknown"), ("lock-lost", "lost")])
+def test_call_that_may_have_used_up_the_window_does_not_report_a_skip(once, code, error, is_late):
+    codes = (None, code) if is_late else (code, "not-due")
+    with router_that_refuses(*codes) as first, router_that_refuses("not-due") as second:
+        assert once(url=f"{first},{second}").said() == error
 
 
 def test_job_passes_a_silent_router(once, cluster):
