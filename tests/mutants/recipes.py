@@ -137,7 +137,7 @@ MUTANTS = (
     Mutant(
         "once: summer time skips a run silently",
         Promise.WINDOW,
-        patch(once_recipe, "check_skipped_call", _nothing),
+        patch(once_recipe, "check_skipped_call", _skipped),
         _TIMERS,
     ),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases)),

@@ -113,3 +113,27 @@ def test_client_that_polls_runs_once_a_day_when_summer_time_begins(set_zone) -> 
             results.append(job())
             sim.advance(HOUR)
     assert results == [True, *[None] * 23, True]
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize(
+    ("every", "minutes"),
+    [
+        (DAY, range(0, 24 * 60, 30)),
+        (DAY, [0, 11 * 60, 23 * 60]),
+        (DAY, [0, 40, 80, 120, 23 * 60, 23 * 60 + 40]),  # only in the first hours of the local day
+        (2 * HOUR, range(0, 120, 5)),
+    ],
+)
+def test_cron_line_that_polls_does_not_fail_when_summer_time_begins(set_zone, every: int, minutes, retry: bool) -> None:
+    set_zone("Europe/London")
+    start = at("2030-03-31", "UTC")
+    times = [*(start + 60 * minute for minute in minutes), start + every]
+    assert runs(times, every=every, retry=retry) == [True, *[False] * (len(minutes) - 1), True]
+
+
+@pytest.mark.parametrize("other", ["2030-03-31 00:00:20", "2030-03-31 22:00"])  # a slow host, and midnight in Berlin
+def test_call_of_another_host_does_not_hide_the_lost_run(set_zone, other: str) -> None:
+    set_zone("Europe/London")
+    with pytest.raises(holdfast.Conflict, match="clocks went forward"):
+        runs([at(time, "UTC") for time in ("2030-03-31", other, "2030-03-31 23:00")], every=DAY)

@@ -8,33 +8,26 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator
-from functools import lru_cache
-from itertools import count
+from contextlib import suppress
 from typing import Final
-from weakref import WeakKeyDictionary
 
-from holdfast._steps.base import StepTransport
+from holdfast._steps.base import Acquirer
+from holdfast._steps.once import JobStart
 from holdfast._steps.windows import DAY_MS, Windows, host_utc_offset_ms
-from holdfast.errors import Conflict
+from holdfast.errors import Conflict, HoldfastError
 
 JITTER_MS: Final = 60_000
 """The time by which two calls of a scheduler may differ from a whole period."""
-JOBS_COUNTED_MAX: Final = 1024
+POLLS_RECORDED_MAX: Final = 48
+"""The most skipped calls per window that move a job's mark."""
 WEEKDAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 
-_skips: WeakKeyDictionary[StepTransport, Callable[[str, int], Iterator[int]]] = WeakKeyDictionary()
-"""Each client's counters of skipped calls by job and window, for the windows in which the clocks go forward."""
 
-
-def check_skipped_call(transport: StepTransport, name: str, windows: Windows, last_ms: int) -> None:
-    """Raise ``Conflict`` if a whole period of this host's local time has passed since the run with mark ``last_ms``."""
-    now_ms = int(transport.wall_ms())
+async def check_skipped_call(acquirer: Acquirer, windows: Windows, job: JobStart) -> None:
+    """Raise ``Conflict`` if a whole period of this host's local time has passed since the job's last recorded call."""
+    name, now_ms, last_ms = acquirer.name, int(acquirer.transport.wall_ms()), job.last_ms
     if windows.zone is not None or not windows.host_clocks_go_forward(now_ms):
         return
-    skips = _skips.setdefault(transport, lru_cache(JOBS_COUNTED_MAX)(lambda _name, _window_ms: count()))
-    if next(skips(name, windows.start_for_call(now_ms))):
-        return  # The client calls more than once per window, so its next call makes up for this one.
     # cron makes a call whose time the clocks skip just after the change, so take the offset from before that.
     shift_ms = host_utc_offset_ms(now_ms) - host_utc_offset_ms(last_ms - JITTER_MS)
     if shift_ms > 0 and now_ms + shift_ms - last_ms >= windows.every_ms - JITTER_MS:
@@ -43,6 +36,12 @@ def check_skipped_call(transport: StepTransport, name: str, windows: Windows, la
             f"last run. {_advice(windows.every_ms, now_ms)}. If the job does not follow local time, pass the time zone "
             "UTC"
         )
+    # A job that is called several times per window loses no run, so record such calls in its mark. A call soon after
+    # the last, or almost a period later, is more likely the same daily call of a slower host or of another time zone.
+    is_poll = windows.every_ms // POLLS_RECORDED_MAX < now_ms - last_ms < windows.every_ms * 3 // 4
+    if is_poll and windows.start_for_call(now_ms) <= last_ms:  # The mark must stay in the window that is used.
+        with suppress(HoldfastError):
+            await job.mark(acquirer, windows.mark_for_call(now_ms))
 
 
 def _advice(every_ms: int, now_ms: int) -> str:
