@@ -7,8 +7,8 @@ import signal
 import socket
 import threading
 import time
-from datetime import datetime
 from contextlib import contextmanager
+from datetime import datetime
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from zoneinfo import ZoneInfo
