@@ -26,6 +26,8 @@ from holdfast_common.protocol.redact import without_secrets
 Json = Annotated[bool, typer.Option("--json", help="Print the full result as JSON.")]
 
 
+TIME_MS_MAX: Final = 253_402_300_799_000
+"""The last second of the year 9999."""
 ALIGNED_CELLS_MAX: Final = 60
 """The width up to which a cell widens its whole column. A wider cell shifts only the rest of its own row."""
 
@@ -127,6 +129,13 @@ def _as_displayed(text: str) -> str:
 def format_time(when_ms: int) -> str:
     """Format a Unix time in milliseconds as ISO 8601 in UTC, to the second."""
     return datetime.datetime.fromtimestamp(when_ms / 1000, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def format_mark(kind: str, value: int) -> str:
+    """Format the value of a mark. A job's is a time in its last used window, but a client can store any number."""
+    if kind != "window" or value > TIME_MS_MAX:
+        return str(value)
+    return format_time(value) if value else "unused"
 
 
 def format_duration(ms: float) -> str:

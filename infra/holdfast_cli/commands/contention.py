@@ -25,6 +25,7 @@ from holdfast_cli.output import (
     Json,
     fit_columns,
     format_duration,
+    format_mark,
     format_time,
     note,
     print_json,
@@ -99,7 +100,11 @@ def history(
         "Marks",
         ("mark", "value", "remaining"),
         [
-            (each.kind, each.value, format_duration(each.remaining_ms) if each.remaining_ms else "forever")
+            (
+                each.kind,
+                format_mark(each.kind, each.value),
+                format_duration(each.remaining_ms) if each.remaining_ms else "forever",
+            )
             for each in lock.marks
         ],
     )

@@ -252,6 +252,16 @@ async def test_get_list_and_check_report_lock_state(settings: dict[str, str], na
     assert (await run("check", f"{name}/a", "1", settings=settings)).returncode == 1
 
 
+async def test_window_of_a_job_is_shown_as_a_time(settings: dict[str, str], name: str, client: sdk.Client) -> None:
+    async with client.once(name, every=365 * 86400, retry=True) as job:
+        assert "window unused" in (await run("get", name, settings=settings)).stdout
+        await job.record_success()
+        (mark,) = (await client.get(name)).marks
+    shown = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(mark.value // 1000))
+    for command in (["get"], ["list"], ["locks", "history"]):
+        assert shown in (await run(*command, name, settings=settings)).stdout
+
+
 async def test_admin_view_of_locks_matches_tenant_view(settings: dict[str, str], name: str, client: sdk.Client) -> None:
     async def shown(*command: str) -> Any:
         done = await run(*command, "--json", settings=settings)
