@@ -238,3 +238,23 @@ async def test_invalid_schedule_is_rejected_immediately(client: Client, argument
 async def test_schedule_whose_times_the_clocks_always_skip_is_rejected(client: Client) -> None:
     with pytest.raises(holdfast.InvalidArgument, match="whose hour exists in Europe/Berlin"):
         await client.once("job", schedule="* 2 * mar 0L", timezone=BERLIN).acquire()
+
+
+def test_time_zone_need_not_be_hashable() -> None:
+    class Zone(ZoneInfo):
+        __hash__ = None  # as in all zones of dateutil
+
+    monday = at("2030-07-01 06:00")
+    assert windows((monday, WEEKDAYS | {"timezone": Zone(BERLIN)})) == [monday]
+
+
+@pytest.mark.parametrize("retry", [False, True])
+async def test_hosts_that_race_for_a_late_run_do_not_make_the_job_overdue_late(retry: bool) -> None:
+    monthly = {"schedule": "@monthly", "timezone": BERLIN, "retry": retry, "wait": 60}
+    with Simulation(start=datetime.fromtimestamp(at("2030-07-20 12:00"), UTC)) as sim:
+        async with holdfast.connect() as client, holdfast.connect() as other:
+            jobs = [host.once("job", **monthly)(asyncio.sleep) for host in (client, other)]
+            results = await asyncio.gather(*(job(0, 1) for job in jobs))
+        assert set(results) == {1, None}
+        assert not await is_overdue_at(sim, "2030-08-01 00:04")
+        assert await is_overdue_at(sim, "2030-08-01 00:06")

@@ -105,6 +105,13 @@ def test_ordinary_call_is_skipped_around_a_clock_change(set_zone, every: int, fi
     assert runs([at(first, "UTC"), at(second, "UTC")], every=every) == [True, False]
 
 
+def test_later_host_reports_the_run_that_both_hosts_lose(set_zone) -> None:
+    set_zone("Europe/London")
+    times = [at(f"2030-03-31 {time}", "UTC") for time in ("00:00", "00:40", "23:00", "23:40")]
+    with pytest.raises(holdfast.Conflict, match="--schedule '40 0 "):
+        runs(times, every=DAY)
+
+
 def test_client_that_polls_runs_once_a_day_when_summer_time_begins(set_zone) -> None:
     set_zone("Europe/London")
     with SyncSimulation(start=datetime(2030, 3, 31, tzinfo=UTC)) as sim, holdfast.sync.connect() as client:

@@ -12,12 +12,14 @@ from contextlib import suppress
 from typing import Final
 
 from holdfast._steps.base import Acquirer
-from holdfast._steps.once import JobStart
+from holdfast._steps.once import CLOCK_ALLOWANCE_MS, JobStart
 from holdfast._steps.windows import DAY_MS, Windows, host_utc_offset_ms
 from holdfast.errors import Conflict, HoldfastError
 
 JITTER_MS: Final = 60_000
 """The time by which two calls of a scheduler may differ from a whole period."""
+POLL_AHEAD_MS: Final = CLOCK_ALLOWANCE_MS + 60_000
+"""How far ahead a skipped call puts the mark. Up to the floor of a restore, it would erase the record of the run."""
 POLLS_RECORDED_MAX: Final = 48
 """The most skipped calls per window that move a job's mark."""
 WEEKDAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
@@ -30,7 +32,7 @@ async def check_skipped_call(acquirer: Acquirer, windows: Windows, job: JobStart
         return
     # cron makes a call whose time the clocks skip just after the change, so take the offset from before that.
     shift_ms = host_utc_offset_ms(now_ms) - host_utc_offset_ms(last_ms - JITTER_MS)
-    if shift_ms > 0 and now_ms + shift_ms - last_ms >= windows.every_ms - JITTER_MS:
+    if shift_ms > 0 and now_ms + shift_ms - last_ms >= windows.every_ms - JITTER_MS - POLL_AHEAD_MS:
         raise Conflict(
             f"job {name!r} loses this run: the clocks went forward, so this call falls into the same UTC window as the "
             f"last run. {_advice(windows.every_ms, now_ms)}. If the job does not follow local time, pass the time zone "
@@ -39,9 +41,9 @@ async def check_skipped_call(acquirer: Acquirer, windows: Windows, job: JobStart
     # A job that is called several times per window loses no run, so record such calls in its mark. A call soon after
     # the last, or almost a period later, is more likely the same daily call of a slower host or of another time zone.
     is_poll = windows.every_ms // POLLS_RECORDED_MAX < now_ms - last_ms < windows.every_ms * 3 // 4
-    if is_poll and windows.start_for_call(now_ms) <= last_ms:  # The mark must stay in the window that is used.
+    if is_poll and windows.start_for_call(now_ms + POLL_AHEAD_MS) <= last_ms:  # The mark must stay in its window.
         with suppress(HoldfastError):
-            await job.mark(acquirer, windows.mark_for_call(now_ms))
+            await job.mark(acquirer, windows.mark_for_call(now_ms + POLL_AHEAD_MS))
 
 
 def _advice(every_ms: int, now_ms: int) -> str:
