@@ -27,7 +27,7 @@ jobs:
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
           && '["check", "test", "integration", "long", "holders", "packaging", "compatibility"]'
           || '["full check", "full test", "full integration", "full long", "full holders", "full packaging",
-          "full compatibility", "full models", "full slow", "full stores", "full deployment"]') }}
+          "full compatibility", "full models", "full slow", "full stores", "full deployment", "full runtimes"]') }}
     container:
       image: debian:12
       # Fault tests cut network links and mount file systems. Tests also need an init process that reaps orphans.

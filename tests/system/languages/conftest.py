@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from tests.support.optional import require
 
 from .gateway import Gateway, run_gateway
+from .scenario import Program
 from .workers import Client, build
 
 
@@ -28,11 +31,17 @@ def clients() -> Iterator[list[Client]]:
 
 @pytest.fixture(scope="session")
 def languages(clients: list[Client]) -> list[Client]:
-    """The clients with their default options."""
-    return [client for client in clients if " " not in client.name]
+    return [client for client in clients if client.has_default_options]
 
 
 @pytest.fixture(scope="package")
 def gateway(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
     with run_gateway(tmp_path_factory.mktemp("gateway"), cluster.http_url) as gateway:
         yield gateway
+
+
+@pytest.fixture(autouse=True)
+def _behind_http2(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if os.environ.get("BEHIND_HTTP2"):
+        require("nginx")
+        monkeypatch.setattr(Program, "gateway", request.getfixturevalue("gateway"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import re
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -18,7 +19,8 @@ from tests.support.proxy import Proxy
 MAIN = """
 daemon off; master_process off; pid nginx.pid; events {{}}
 http {{
-    log_format protocols $server_protocol; access_log access.log protocols;
+    access_log off;
+    map $request_uri $target {{ ~^/([0-9]+/.*)$ http://127.0.0.1:$1; default {router}$request_uri; }}
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
     ssl_protocols TLSv1.2 TLSv1.3;
     proxy_http_version 1.1; proxy_set_header Connection ""; proxy_buffering off; proxy_read_timeout 310s;
@@ -28,7 +30,7 @@ http {{
 SERVER = """
 server {{
     listen 127.0.0.1:{port} ssl http2; ssl_certificate {name}.pem; ssl_certificate_key {name}.pem;
-    location / {{ proxy_pass {router}; }}
+    location / {{ proxy_pass $target; }}
 }}
 """
 
@@ -46,9 +48,9 @@ class Gateway:
         """Return the variables that the manual gives for a private CA."""
         return dict.fromkeys(("HOLDFAST_CA", "NODE_EXTRA_CA_CERTS"), str(self.folder / file))
 
-    def protocols(self) -> set[str]:
-        """Return the versions of HTTP in the requests that have ended."""
-        return set((self.folder / "access.log").read_text().split())
+    def in_front_of(self, urls: str) -> str:
+        """Return URLs that reach the plain ones of this list through the gateway. Their paths start with the port."""
+        return re.sub(r"http://127\.0\.0\.1:(\d+)", rf"{self.url()}/\1", urls)
 
 
 @contextlib.contextmanager
@@ -65,8 +67,8 @@ def run_gateway(folder: Path, router_url: str) -> Iterator[Gateway]:
     for name, certificate in certificates.items():
         certificate.private_key_and_cert_chain_pem.write_to_path(folder / f"{name}.pem")
     ports = dict(zip(certificates, free_ports(len(certificates)), strict=True))
-    servers = "".join(SERVER.format(name=name, port=port, router=router_url) for name, port in ports.items())
-    (folder / "nginx.conf").write_text(MAIN.format(servers=servers))
+    servers = "".join(SERVER.format(name=name, port=port) for name, port in ports.items())
+    (folder / "nginx.conf").write_text(MAIN.format(servers=servers, router=router_url))
     with subprocess.Popen(["nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf"]) as nginx:
         try:
             wait_until(lambda: all(map(is_open, ports.values())), "nginx")

@@ -24,6 +24,8 @@ from holdfast.cluster.server_process import ServerProcess
 from tests.support.polling import wait_until
 from tests.system.released.checkout import check_out, environment_of
 
+from .gateway import Gateway
+
 CLIENTS = Path(__file__).parents[3] / "clientsdk" / "languages"
 PATIENCE_S = 30.0
 """The longest wait for something that should happen at once. Locks that must not expire have a longer TTL."""
@@ -98,6 +100,9 @@ def break_lock(cluster: LocalCluster, name: str) -> None:
 class Program:
     """A program that runs with the cluster's environment variables, and is killed with its children at the end."""
 
+    gateway: Gateway | None = None
+    """The proxy through which all programs reach their plain URLs, if ``BEHIND_HTTP2`` is set."""
+
     def __init__(
         self,
         command: Sequence[str],
@@ -109,6 +114,8 @@ class Program:
         environment = {**os.environ, **cluster.environment, **variables}
         if http_url:
             environment["HOLDFAST_HTTP_URL"] = http_url
+        if self.gateway and "http://" in (urls := environment.get("HOLDFAST_HTTP_URL", "")):
+            environment |= self.gateway.trust() | {"HOLDFAST_HTTP_URL": self.gateway.in_front_of(urls)}
         self.process = subprocess.Popen(
             command, env=environment, stdin=stdin, stdout=subprocess.PIPE, text=True,
             start_new_session=True,

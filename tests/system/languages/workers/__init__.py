@@ -2,7 +2,8 @@
 
 The programs in this folder take a lock's name, its TTL, the length of a step of work, and the path of a file. Each
 waits for the lock, prints ``held TOKEN``, and works until the file exists. It then releases the lock and prints
-``released``. It prints ``lost`` as soon as its client reports a loss.
+``released``. It prints ``lost`` as soon as its client reports a loss. With ``BLOCK=1``, the first step starts with the
+grant, and Ruby's steps keep the GVL.
 
 ``ONLY_CLIENTS=go,java`` limits the scenarios to those languages.
 """
@@ -43,8 +44,12 @@ class Client:
     command: Sequence[str | Path]
     folder: Path
 
+    @property
+    def has_default_options(self) -> bool:
+        return " " not in self.name
 
-def build(folder: Path) -> list[Client]:
+
+def build(folder: Path, sources: Path = CLIENTS) -> list[Client]:
     """Put the programs beside copies of their clients, and compile them."""
     java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xlog:disable"]
     limited = ["env", "LIMIT_STEPS=1"]
@@ -63,13 +68,13 @@ def build(folder: Path) -> list[Client]:
     if only := os.environ.get("ONLY_CLIENTS"):
         commands = {name: command for name, command in commands.items() if name.split()[0] in only.split(",")}
     assert commands, f"ONLY_CLIENTS must be a list of languages, got {only!r}"
-    for file in (*HERE.glob("worker.*"), *CLIENTS.glob("*/[Hh]oldfast.*")):
+    for file in (*HERE.glob("worker.*"), *sources.glob("*/[Hh]oldfast.*")):
         if file.suffix in (".mjs", ".php", ".rb", ".sh"):
             shutil.copy(file, folder)
     if "go" in commands:
-        build_go((HERE / "worker.go").read_text(), folder, CLIENTS / "go" / "holdfast.go")
+        build_go((HERE / "worker.go").read_text(), folder, sources / "go" / "holdfast.go")
     if "java" in commands:
-        sources = [CLIENTS / "java" / "Holdfast.java", HERE / "Worker.java"]
+        sources = [sources / "java" / "Holdfast.java", HERE / "Worker.java"]
         subprocess.run(["javac", "-J-XX:TieredStopAtLevel=1", "-d", folder, *sources], check=True)
     subprocess.run(["chmod", "-R", "a+rX", folder], check=True)  # Some scenarios run them as another user.
     return [Client(name, command, folder) for name, command in commands.items()]
@@ -114,8 +119,8 @@ class Worker(Program):
         self._cluster = cluster
         self._id = uuid.uuid4().hex
         self._finish = client.folder / self._id
-        self._name = f"{client.name}/{self._id}"
-        command = [*prefix, *client.command, self._name, TTL_S, step_s, self._finish]
+        self.name = f"{client.name}/{self._id}"
+        command = [*prefix, *client.command, self.name, TTL_S, step_s, self._finish]
         super().__init__(list(map(str, command)), cluster, url, subprocess.PIPE, WORKER_ID=self._id, **variables)
 
     def await_grant(self) -> None:
@@ -124,7 +129,7 @@ class Worker(Program):
         self._granted_at = time.monotonic()
 
     def is_held(self) -> bool:
-        return bool(state(self._cluster, self._name)["held"])
+        return bool(state(self._cluster, self.name)["held"])
 
     def keeps_lock(self, seconds: float) -> None:
         """Check for so long that the lock stays held, and that the program goes on working."""

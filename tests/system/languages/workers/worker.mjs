@@ -9,7 +9,7 @@ if (process.env.LIMIT_STEPS) options.maxStepMs = step * 1000
 
 await new Holdfast().withLock(name, options, async (lock) => {
   console.log(`held ${lock.token}`)
-  await sleep(300)
+  if (!process.env.BLOCK) await sleep(300)
   while (!lock.signal.aborted && !existsSync(finish)) {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, step * 1000) // This blocks the event loop.
     await sleep(1)
