@@ -135,7 +135,7 @@ def format_mark(kind: str, value: int) -> str:
     """Format the value of a mark. A job's is a time in its last used window, but a client can store any number."""
     if kind != "window" or value > TIME_MS_MAX:
         return str(value)
-    return format_time(value) if value else "unused"
+    return f"containing {format_time(value)}" if value else "unused"
 
 
 def format_duration(ms: float) -> str:

@@ -257,7 +257,7 @@ async def test_window_of_a_job_is_shown_as_a_time(settings: dict[str, str], name
         assert "window unused" in (await run("get", name, settings=settings)).stdout
         await job.record_success()
         (mark,) = (await client.get(name)).marks
-    shown = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(mark.value // 1000))
+    shown = time.strftime("containing %Y-%m-%dT%H:%M:%SZ", time.gmtime(mark.value // 1000))
     for command in (["get"], ["list"], ["locks", "history"]):
         assert shown in (await run(*command, name, settings=settings)).stdout
 
