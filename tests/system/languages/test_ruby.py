@@ -209,7 +209,7 @@ puts "held #{held.pop}"
     await_free(cluster, "exiting")
 
 
-@pytest.mark.parametrize("options", ["ttl: 3", "ttl: 5, max_step: 12"])
+@pytest.mark.parametrize("options", ["ttl: 5", "ttl: 5, max_step: 12"])
 def test_step_that_keeps_the_gvl_stays_protected(cluster, options):
     program = f"""
 require 'fiddle'
@@ -225,6 +225,87 @@ Holdfast.new.hold('{options}', {options}) {{ |lock| puts "held #{{lock.token}}";
             await_free(cluster, options)
 
 
+def test_block_keeps_its_lock_after_steps_that_keep_the_gvl_for_longer_than_the_ttl(cluster):
+    program = """
+require 'fiddle'
+block = Fiddle::Function.new(Fiddle.dlopen(nil)['sleep'], [Fiddle::TYPE_INT], Fiddle::TYPE_INT, need_gvl: true)
+Holdfast.new.hold('ruby-steps', ttl: 3) do |lock|
+  block.call(4)
+  p lock.held?
+  block.call(4)
+end
+puts 'released'
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert list(iter(running.said, "(the end)")) == ["true", "released"]
+
+
+def test_step_is_limited_to_ten_minutes_by_default(cluster):
+    requests = []
+    with HoldProxy(cluster.http_url) as proxy:
+        proxy.should_cut = lambda _, data, *, is_request: is_request and requests.append(data)
+        with Program([*RUBY, "Holdfast.new.hold('ruby-default') { nil }"], cluster, proxy.url) as running:
+            assert running.process.wait(PATIENCE_S) == 0
+    assert b"Accept: text/event-stream; heartbeat=1; max-step=600000\r\n" in requests[0]
+
+
+def test_holder_stays_with_its_router_when_it_replaces_a_stream(cluster):
+    with HoldProxy(cluster.http_url) as first, HoldProxy(cluster.http_url) as second:
+        program = "Holdfast.new.hold('ruby-staying', ttl: 4) { sleep 7 }"
+        with Program([*RUBY, program], cluster, f"{first.url},{second.url}") as running:
+            assert running.process.wait(PATIENCE_S) == 0
+        assert first.resumed
+        assert not second.connections
+
+
+def missing_gem(name):
+    found = subprocess.run(["ruby", f"-r{name}", "-e", ""], capture_output=True, check=False)
+    return f"Ruby has no gem {name}" if found.returncode else ""
+
+
+def ruby_webmock():
+    return missing_gem("webmock")
+
+
+@needs(ruby_webmock)
+def test_webmock_can_allow_and_refuse_the_requests(cluster):
+    program = """
+$VERBOSE = nil
+$stdout.sync = true
+require 'webmock'
+WebMock.enable!
+WebMock.disable_net_connect!
+begin
+  Holdfast.new.hold('ruby-webmock', wait: 600) { puts 'held' }
+rescue WebMock::NetConnectNotAllowedError
+  puts 'refused'
+end
+WebMock.disable_net_connect!(allow_localhost: true)
+Holdfast.new.hold('ruby-webmock') { |lock| p lock.held? }
+Holdfast.new.hold('ruby-webmock', ttl: 3) { |lock| sleep 4; puts "held #{lock.token}"; sleep } rescue puts $!.reason
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert [running.said(), running.said()] == ["refused", "true"]
+        running.token()
+        break_lock(cluster, "ruby-webmock")
+        assert running.said() == "forced"
+
+
+def ruby_bundler():
+    return missing_gem("bundler")
+
+
+@needs(ruby_bundler)
+def test_bundler_loads_the_gem_by_its_name(tmp_path):
+    (tmp_path / "Gemfile").write_text(f"gem 'holdfast-locks', path: '{CLIENTS}/ruby'\n")
+    program = """
+require 'bundler'
+Bundler.require
+p Holdfast, Gem.loaded_specs['holdfast-locks'].files.include?('holdfast-locks.rb')
+"""
+    assert subprocess.check_output(["ruby", "-e", program], cwd=tmp_path, text=True).endswith("Holdfast\ntrue\n")
+
+
 def test_timeout_with_an_error_class_ends_the_wait(cluster):
     program = """
 Holdfast.new.hold('timed') do
@@ -238,8 +319,7 @@ end
 
 
 def ruby_async():
-    found = subprocess.run(["ruby", "-rasync", "-e", ""], capture_output=True, check=False)
-    return "Ruby has no gem async" if found.returncode else ""
+    return missing_gem("async")
 
 
 @needs(ruby_async)
