@@ -35,11 +35,11 @@ export interface WaitOptions {
   patienceMs?: number
   /** Ends the wait, which then rejects with the signal's reason. It has no effect on a lock that is held. */
   signal?: AbortSignal | null
-  /** Whether the lock must survive a synchronous step that outlasts the TTL. With `false`, a dead or frozen holder loses
-   * the lock within twice the TTL, and a hold of up to 50 ms needs no stream. The default is `true`. */
+  /** Whether the lock must survive a synchronous step that outlasts the TTL. The default is `true`, for which Node starts
+   * a worker thread. With that thread or with `false`, a dead or frozen holder loses the lock within twice the TTL. */
   mayBlock?: boolean
   /** The longest synchronous step that the lock must survive. A dead or frozen holder loses the lock within this time
-   * plus twice the TTL. The default is `Infinity`, or 0 with `mayBlock: false`. */
+   * plus twice the TTL, and the client starts no thread. By default, a step may have any length. */
   maxStepMs?: number
 }
 

@@ -175,7 +175,7 @@ globalThis.fetch = async (url, request) => {
   if (waits.length > 3) return send(url, request)
   const elapsed = waits.reduce((sum, wait) => sum + wait)
   Date.now = () => start() + elapsed
-  return new Response('{"code": "lock-timeout"}', { status: 409 })
+  return Response.json({ type: 'urn:holdfast:error:lock-timeout', code: 'lock-timeout' }, { status: 409 })
 }
 await holdfast.withLock('patient', { waitMs: Infinity }, () => {})
 assert.deepEqual(waits.slice(0, 4), Array(4).fill(86_400_000))
@@ -331,7 +331,7 @@ async function assertRequests(...paths) {
 }
 
 secrets = ['', 'secret']
-assert.equal(await client.lead('a', (leadership) => leadership.token), 3)
+assert.equal(await client.lead('a', { maxStepMs: Infinity }, (leadership) => leadership.token), 3)
 assert.notEqual(requests[0][1], requests[2][1])
 await assertRequests('campaign', 'release', 'campaign', 'hold/resume', 'release')
 
@@ -465,7 +465,7 @@ let write
 const body = new ReadableStream({ start: (stream) => (write = (text) => stream.enqueue(Buffer.from(text))) })
 globalThis.fetch = async (url) => (url.endsWith('/hold') ? new Response(body) : Response.json({}))
 write(event('granted', 60_000))
-await holdfast.withLock('a', { ttlMs: 60_000 }, () => {
+await holdfast.withLock('a', { ttlMs: 60_000, maxStepMs: Infinity }, () => {
   const start = Date.now
   Date.now = () => start() + 130_000
   for (let left = 80_000; left <= 180_000; left += 20_000) write(event('kept', left))
@@ -553,3 +553,29 @@ assert.equal(await ran('lost for good', Infinity), false)
 """
     with another_router(cluster) as (_, url):
         run(f"const urls = '{url},{cluster.http_url}'{program}", cluster)
+
+
+def test_timeout_after_an_outage_reports_the_whole_wait(cluster):
+    program = """
+const [send, lock] = [fetch, await holdfast.lock('outage')]
+let failures = 3
+globalThis.fetch = (url, request) => (failures-- > 0 ? Promise.reject(new TypeError('failed')) : send(url, request))
+await assert.rejects(holdfast.lock('outage', { waitMs: 1500 }), { code: 'lock-timeout', message: /within 1.5 s/ })
+await lock.release()
+"""
+    run(program, cluster)
+
+
+def test_acquire_that_finds_no_router_after_a_lost_response_says_so_and_frees_its_grant(cluster):
+    program = """
+const send = fetch
+const faults = [
+  async (url, request) => (await send(url, request), Promise.reject(new TypeError('fetch failed'))),
+  async () => new Response('', { status: 404 }),
+  async () => new Response('', { status: 404 }),
+]
+globalThis.fetch = (url, request) => ((url.endsWith('/hold') && faults.shift()) || send)(url, request)
+await assert.rejects(holdfast.lock('misrouted', { ttlMs: 600_000 }), /HTTP 404.*may have been granted/)
+while ((await holdfast.get('misrouted')).held) await sleep(100)
+"""
+    run(program, cluster)
