@@ -44,6 +44,8 @@ install_optional_programs() {
     is_installed "$package" || need+=("$package")
   done
   ruby -rasync -e '' 2>/dev/null || need+=(ruby ruby-async)
+  ruby -rwebmock -e '' 2>/dev/null || need+=(ruby-webmock)
+  command -v esbuild >/dev/null || need+=(esbuild)
   # For alerts, dashboards and the other files of infra/.
   command -v prometheus >/dev/null && command -v promtool >/dev/null || need+=(prometheus)
   command -v systemd-analyze >/dev/null || need+=(systemd)

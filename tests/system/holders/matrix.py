@@ -71,8 +71,11 @@ EXEMPTIONS = (
     ),
     Exemption(
         ("long_call",),
-        lambda way: not way.has(Trait.AGENT_GRANTS) or way.id.startswith("asyncio"),
-        "Only the agent can renew while a call keeps the GIL, and an asyncio lock expires when its loop stays blocked.",
+        lambda way: (
+            not (way.has(Trait.AGENT_GRANTS) or way.id in ("javascript", "ruby")) or way.id.startswith("asyncio")
+        ),
+        "Python needs the agent while a call keeps the GIL, and an asyncio lock expires when its loop stays blocked. "
+        "Options of Node and Ruby limit a step, and the other clients do not depend on their program's thread.",
     ),
     Exemption(
         ("cancel_after_grant",),
@@ -82,7 +85,7 @@ EXEMPTIONS = (
     Exemption(
         ("holder_frozen", "holder_unreachable", "waiter_unreachable"),
         lambda way: way.has(Trait.ROUTER_RENEWS),
-        "Guarantee 9 excepts raw `/v1/hold` and `Attach`, and the clients that must survive a step of any length.",
+        "Guarantee 9 excepts raw `/v1/hold` and `Attach`, and PHP without its helper. Ruby's limit outlasts a test.",
     ),
     Exemption(
         ("router_silent_during_wait", "cancel_during_grant"),

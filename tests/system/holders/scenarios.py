@@ -261,7 +261,7 @@ async def idle_for_two_days(case: Case) -> None:
 
 @scenario(8, ttl_s=KEPT_TTL_S)
 async def long_call(case: Case) -> None:
-    """No Python code runs in the holder for twice its TTL. The agent does not take it for a stopped process."""
+    """The holder's first step blocks its interpreter for twice its TTL. That does not count as a stopped process."""
     holder = await case.hold("--variant", "long_call")
     case.rival()
     await holder.reported("returned", case.patience_s)

@@ -53,7 +53,7 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
 def test_only_the_exceptions_of_guarantee_9_may_keep_a_lock_while_unreachable() -> None:
     checked = {way for scenario, way in combinations() if scenario.id == "holder_unreachable"}
     raw_holds = {way.id for way in WAYS if way.id.endswith(("_resumable", "_hang_up"))}
-    assert {way.id for way in set(WAYS) - checked} == {*raw_holds, "grpc_attach", "javascript", "php_no_helper", "ruby"}
+    assert {way.id for way in set(WAYS) - checked} == {*raw_holds, "grpc_attach", "php_no_helper", "ruby"}
 
 
 def test_every_single_file_client_is_in_matrix() -> None:

@@ -42,7 +42,7 @@ class Trait(enum.Flag):
     RAW = enum.auto()
     """The holder uses HTTP, gRPC or the Redis protocol without any of our clients."""
     ROUTER_RENEWS = enum.auto()
-    """The router renews the lock for as long as a stream is open, without any message from the holder."""
+    """The router renews the lock while a stream is open, without a message from the holder: in Ruby for ten minutes."""
 
 
 @dataclass(frozen=True)
@@ -227,7 +227,7 @@ WAYS = (
     _java("java_once", "Java client: `once`", "once"),
     _java("java_once_without_retry", "Java client: `once`", "once_without_retry"),
     _java("java_election", "Java client: election", "election"),
-    _javascript("javascript", "JavaScript client", traits=Trait.ROUTER_RENEWS),
+    _javascript("javascript", "JavaScript client"),
     _javascript("javascript_nonblocking", "JavaScript client, `mayBlock: false`", "--nonblocking"),
     _javascript("javascript_max_step", "JavaScript client, `maxStepMs`", "--max-step"),
     _php("php", "PHP client"),

@@ -123,6 +123,6 @@ def test_lock_of_a_failed_holder_with_a_list_is_free_within_twice_the_ttl(client
             worker.signal_all(fault)
             wait_until(lambda: not worker.is_held(), "the lock to be free", LEASE_S_MAX, interval_s=0.2)
 
-    # By default, these two allow steps of any length, so their router cannot tell that they are frozen.
-    exempt = ("javascript", "ruby") if fault == signal.SIGSTOP else ()
+    # By default, Ruby allows a step of ten minutes, during which its router cannot tell that it is frozen.
+    exempt = ("ruby",) if fault == signal.SIGSTOP else ()
     for_each([client for client in clients if client.name not in exempt], scenario)

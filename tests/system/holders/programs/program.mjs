@@ -9,6 +9,10 @@ const report = (...words) => console.log(words.join(' '))
 async function work(lock) {
   report('granted', now(), lock.token)
   lock.signal.addEventListener('abort', () => report('lost', now(), 'signal', lock.signal.reason.reason))
+  if (flags.includes('long_call')) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000 * ttl)
+    report('returned', now())
+  }
   try {
     while (!existsSync(finish)) {
       const at = now()

@@ -10,8 +10,17 @@ def now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
 
 def report(*words) = $stdout.write("#{words.join(' ')}\n")
 
-def work(lock, finish)
+if ARGV.include?('long_call')
+  require 'fiddle'
+  SLEEP_IN_C = Fiddle::Function.new(Fiddle.dlopen(nil)['sleep'], [Fiddle::TYPE_INT], Fiddle::TYPE_INT, need_gvl: true)
+end
+
+def work(lock, ttl, finish)
   report 'granted', now, lock.token
+  if ARGV.include?('long_call')
+    SLEEP_IN_C.call(2 * ttl)
+    report 'returned', now
+  end
   until File.exist?(finish)
     at = now
     report 'relies', at if lock.held?
@@ -26,7 +35,7 @@ ensure
 end
 
 begin
-  Holdfast.new.hold(name, ttl: ttl.to_i, wait: wait.to_i, **limit) { |lock| work(lock, finish) }
+  Holdfast.new.hold(name, ttl: ttl.to_i, wait: wait.to_i, **limit) { |lock| work(lock, ttl.to_i, finish) }
   report 'ended', now, 'ok'
 rescue Holdfast::Lost
   report 'ended', now, 'lost'
