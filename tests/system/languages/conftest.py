@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from tests.support.company import CompanyCluster
 from tests.support.optional import require
 
 from .gateway import Gateway, run_gateway
@@ -45,3 +46,15 @@ def _behind_http2(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
     if os.environ.get("BEHIND_HTTP2"):
         require("nginx")
         monkeypatch.setattr(Program, "gateway", request.getfixturevalue("gateway"))
+
+
+@pytest.fixture(scope="module")
+def company(tmp_path_factory):
+    cluster = CompanyCluster(tmp_path_factory.mktemp("company"))
+    try:
+        cluster.start_node()
+        cluster.start_router("a", f"--tls-client-ca={cluster.file('root')}")  # So a client must send its chain.
+        cluster.await_ready("a")
+        yield cluster
+    finally:
+        cluster.stop()

@@ -26,6 +26,7 @@ from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 pytestmark = pytest.mark.long
 
 CLIENT = Path(__file__).parents[3] / "clientsdk/languages/shell/holdfast.sh"
+LOCK_VARIABLES = ["HOLDFAST_LOCK_NAME", "HOLDFAST_LOCK_TOKEN", "HOLDFAST_LOCK_ID"]
 
 
 @needs("curl")
@@ -214,7 +215,35 @@ def test_job_gets_exactly_the_environment_of_the_caller(cluster, shell, setup):
     done = run(cluster, shell, script, end="line\n", HOLDFAST_HTTP_URL=f"{cluster.http_url}/", **{"app.mode": "1"})
     before, after = (set(part.split("\0")) for part in done.stdout.split("\1"))
     changed = {each.partition("=")[0].partition("_JOB_")[0] for each in before ^ after}
-    assert changed - {"_", "SHLVL"} == {"HOLDFAST_TOKEN", "HOLDFAST"}, done.stderr
+    assert changed - {"_", "SHLVL"} == {"HOLDFAST", "HOLDFAST_TOKEN", *LOCK_VARIABLES}, done.stderr
+
+
+@needs("curl")
+def test_job_gets_the_variables_that_the_command_sets(cluster):
+    done = run(cluster, "sh", f"holdfast_lock 'a $b' -- printenv HOLDFAST_TOKEN {' '.join(LOCK_VARIABLES)}")
+    token, name, lock_token, lock_id = done.stdout.splitlines()
+    assert (name, int(lock_token), lock_id[:4]) == ("a $b", int(token), "hf1_")
+
+
+@needs("curl")
+def test_curlrc_is_ignored(cluster, tmp_path):
+    (tmp_path / ".curlrc").write_text(f"output = {tmp_path}/response\n")
+    done = run(cluster, "sh", "holdfast_lock curlrc -- echo done", HOME=str(tmp_path))
+    assert (done.stdout, done.stderr) == ("done\n", "")
+
+
+@needs("curl", "busybox")
+@pytest.mark.parametrize("shell", ["sh", "bash", "busybox"])
+def test_private_ca_leaves_no_file_behind(company, tmp_path, shell):
+    (temporary := tmp_path / "tmp").mkdir()
+    path = os.environ["PATH"]
+    if shell == "busybox":
+        for name in ("sh", "cat", "grep", "mktemp", "timeout", "env", "awk"):
+            (tmp_path / name).symlink_to(shutil.which("busybox"))
+        shell, path = "sh", f"{tmp_path}:{path}"
+    script = "holdfast_lock tidy -- true; echo $?; HOLDFAST_API_KEY=hf_a_b; holdfast_lock tidy -- true; echo $?"
+    done = run(company, shell, script, PATH=path, TMPDIR=str(temporary))
+    assert (done.stdout, list(temporary.iterdir())) == ("0\n69\n", []), done.stderr
 
 
 @needs("curl")
