@@ -2,7 +2,7 @@
 
 require __DIR__ . '/../../../clientsdk/languages/php/Holdfast.php';
 
-$holdfast = new Holdfast\Client();
+$holdfast = new Holdfast\Client(helper: !getenv('NO_HELPER'));
 $names = array_slice($argv, 2);
 $last = array_pop($names);
 

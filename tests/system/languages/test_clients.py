@@ -22,7 +22,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.company import CompanyCluster
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.released.checkout import RELEASE_0_11, check_out
@@ -66,7 +65,7 @@ def build(language, root, folder):
         "java": ["java", "-Djava.util.concurrent.ForkJoinPool.common.parallelism=2", "-cp", folder, "Program"],
         "javascript": ["node", programs / "program.mjs"],
         "php": ["php", programs / "program.php"],
-        "php without a helper": ["php", "-d", "disable_functions=proc_open", programs / "program.php"],
+        "php without a helper": ["env", "NO_HELPER=1", "php", programs / "program.php"],
         "ruby": ["ruby", "-w", programs / "program.rb"],
         "shell": ["sh", programs / "program.sh"],
     }[language]
@@ -80,18 +79,6 @@ def command(request, tmp_path_factory):
 @pytest.fixture
 def name(request):
     return f'{request.node.name} "\\ é/1'
-
-
-@pytest.fixture(scope="module")
-def company(tmp_path_factory):
-    cluster = CompanyCluster(tmp_path_factory.mktemp("company"))
-    try:
-        cluster.start_node()
-        cluster.start_router("a", f"--tls-client-ca={cluster.file('root')}")  # So a client must send its chain.
-        cluster.await_ready("a")
-        yield cluster
-    finally:
-        cluster.stop()
 
 
 @pytest.mark.long

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
+import shutil
 import signal
+import subprocess
 import time
 from pathlib import Path
 
+import httpx
+import psutil
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
@@ -144,7 +150,7 @@ require '{CLIENT}';
 pcntl_async_signals(true);
 pcntl_signal(SIGALRM, fn () => throw new LogicException());
 try {{
-    (new Holdfast\\Client(helper: {helper}))->lock('{name}', ttlMs: 300_000, waitMs: 60_000{fields});
+    $lock = (new Holdfast\\Client(helper: {helper}))->lock('{name}', ttlMs: 300_000, waitMs: 60_000{fields});
 }} catch (LogicException) {{
     echo "cancelled\\n";
 }}
@@ -207,7 +213,7 @@ require '{CLIENT}';
 $invalid = [['mode' => 'both'], ['permits' => 0], ['capacity' => 3], ['metadata' => str_repeat('x', 1025)]];
 foreach ($invalid as $fields) {{
     try {{
-        (new Holdfast\\Client())->lock('php-invalid', 30_000, 600_000, ...$fields);
+        $lock = (new Holdfast\\Client())->lock('php-invalid', 30_000, 600_000, ...$fields);
     }} catch (Holdfast\\HoldfastError $error) {{
         echo $error->status, "\\n";
     }}
@@ -287,3 +293,93 @@ while ($lock->held()) usleep(50_000);
             old.is_retired = True
             wait_until(lambda: new.resumed or running.has_said_more(), "a resume or a loss", PATIENCE_S)
             assert new.resumed, "the lock was lost"
+
+
+def helpers(program):
+    """Return the program's helper processes, which are in its session but are not its children."""
+    found = []
+    for process in psutil.process_iter(["cmdline"]):
+        if "Helper::serve" in " ".join(process.info["cmdline"] or []):
+            with contextlib.suppress(ProcessLookupError):
+                found += [process] * (os.getsid(process.pid) == program.process.pid)
+    return found
+
+
+@pytest.mark.parametrize("source", ["phar", "removed", "replaced"])
+def test_helper_starts_although_it_cannot_load_the_file_of_the_client(cluster, tmp_path, source):
+    copy = shutil.copy(CLIENT, tmp_path)
+    hold = f"$lock = (new Holdfast\\Client())->lock('php-{source}'); echo 'held ', $lock->token, PHP_EOL; sleep(600);"
+    if source == "phar":
+        stub = f"<?php Phar::mapPhar('tool'); require 'phar://tool/Holdfast.php'; {hold} __HALT_COMPILER();"
+        build = "$phar = new Phar('tool.phar'); $phar->addFile('Holdfast.php'); $phar->setStub($argv[1]);"
+        subprocess.run(["php", "-d", "phar.readonly=0", "-r", build, stub], cwd=tmp_path, check=True)
+        command = ["php", (tmp_path / "tool.phar").rename(tmp_path / "tool")]
+    else:
+        deploy = f"unlink('{copy}');" if source == "removed" else f"file_put_contents('{copy}', '<?php exit;');"
+        command = ["php", "-r", f"require '{copy}'; {deploy} {hold}"]
+    with Program(command, cluster) as running:
+        running.token()
+        assert len(helpers(running)) == 1
+
+
+def lock_and_report(name):
+    return f"""
+require '{CLIENT}';
+try {{
+    $lock = (new Holdfast\\Client())->lock('{name}', waitMs: 600_000);
+    echo "held $lock->token\\n";
+    fgets(STDIN);
+    $lock->check();
+}} catch (Holdfast\\HoldfastError $error) {{
+    echo $error->getCode(), ': ', $error->getMessage(), "\\n";
+}}
+"""
+
+
+@pytest.mark.parametrize("function", ["proc_open", "proc_close", "readlink"])
+def test_disabled_function_that_the_helper_needs_is_an_error(cluster, tmp_path, function):
+    (tmp_path / "php.ini").write_text(f"disable_functions={function}\n")
+    with Program(["php", "-c", tmp_path / "php.ini", "-r", lock_and_report("php-disabled")], cluster) as running:
+        assert re.match(f"no-helper: .*{function}.*helper: false", running.said())
+    assert not state(cluster, "php-disabled")["held"]
+
+
+def test_death_of_the_helper_is_reported_to_a_waiter_and_a_holder(cluster):
+    command = ["php", "-r", lock_and_report("php-bereft")]
+    with Program(command, cluster, stdin=subprocess.PIPE) as holder:
+        holder.token()
+        with Program(command, cluster) as waiter:
+            wait_until(lambda: state(cluster, "php-bereft")["waiters"], "the waiter", PATIENCE_S)
+            helpers(waiter)[0].kill()
+            assert waiter.said().startswith("no-helper: ")
+        helpers(holder)[0].kill()
+        holder.send("check")
+        assert holder.said().startswith("disconnected: ")
+
+
+@pytest.mark.parametrize("array", ["_ENV", "_SERVER"])
+def test_variables_that_are_only_in_an_array_reach_the_client_and_its_helper(company, array):
+    variables = company.environment | {"HOLDFAST_PROCESS": "program=billing"}
+    program = f"""
+require '{CLIENT}';
+${array} = json_decode($argv[1], true) + ${array};
+$holdfast = new Holdfast\\Client();
+$holdfast->withLock('dotenv', fn () => print($holdfast->get('dotenv')['holders'][0]['process']['program']));
+"""
+    command = ["php", "-r", program, json.dumps(variables)]
+    assert subprocess.check_output(command, env={"PATH": os.environ["PATH"]}, timeout=PATIENCE_S) == b"billing"
+
+
+def test_request_header_sets_no_variable(tmp_path):
+    (tmp_path / "index.php").write_text(f"""<?php
+require '{CLIENT}';
+try {{ new Holdfast\\Client(); }} catch (InvalidArgumentException $error) {{ echo $error->getMessage(); }}
+""")
+    command, environment = ["php", "-S", "127.0.0.1:0", "-t", tmp_path], {"PATH": os.environ["PATH"]}
+    with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            url = re.search(r"http://[\d.:]+", server.stderr.readline())[0]
+            headers = {"Holdfast-Http-Url": url, "HOLDFAST_HTTP_URL": url}
+            assert "it is not set" in httpx.get(url, headers=headers, trust_env=False).text
+        finally:
+            server.kill()

@@ -60,7 +60,7 @@ def build(folder: Path, sources: Path = CLIENTS) -> list[Client]:
         "javascript with mayBlock false": ["env", "MAY_BLOCK=false", "node", folder / "worker.mjs"],
         "javascript with maxStepMs": [*limited, "node", folder / "worker.mjs"],
         "php": ["php", folder / "worker.php"],
-        "php without a helper": [*limited, "php", "-d", "disable_functions=proc_open", folder / "worker.php"],
+        "php without a helper": [*limited, "NO_HELPER=1", "php", folder / "worker.php"],
         "ruby": ["ruby", folder / "worker.rb"],
         "ruby with max_step": [*limited, "ruby", folder / "worker.rb"],
         "shell": ["sh", folder / "worker.sh"],

@@ -8,7 +8,7 @@ if (getenv('LIMIT_STEPS')) {
     $options['maxStepMs'] = (int) (1000 * $step);
 }
 
-(new Holdfast\Client())->withLock($name, function (Holdfast\Lock $lock) use ($step, $finish) {
+(new Holdfast\Client(helper: !getenv('NO_HELPER')))->withLock($name, function (Holdfast\Lock $lock) use ($step, $finish) {
     echo "held $lock->token\n";
     while (!file_exists($finish)) {
         usleep((int) ($step * 1e6));
