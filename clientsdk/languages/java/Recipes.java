@@ -174,7 +174,7 @@ public final class Recipes {
         var start = new JobStart(name, job);
         try {
             holdfast.acquire(start, job.wait, new AtomicReference<>());
-        } catch (IOException | InterruptedException failure) {
+        } catch (IOException | InterruptedException | IllegalStateException failure) {
             if (start.lock != null) Holdfast.execute(start.lock::release);
             if (failure != start.notDue) throw failure;
             // A skip would mean that another caller has run the job.
@@ -255,7 +255,7 @@ public final class Recipes {
                 grant = data;
                 lock = holdfast.new Lock(name, job.ttl.toMillis(), stream, result.data());
                 notDue = null;
-                if (lock.secret.isEmpty()) throw new Holdfast.Problem(0, Holdfast.TOO_OLD, 0);
+                if (lock.secret.isEmpty()) throw new Holdfast.Problem(0, Holdfast.TOO_OLD);
                 return null;
             }
             if (stream.failure(result) instanceof Holdfast.Problem problem
@@ -263,16 +263,22 @@ public final class Recipes {
             // A repeated request starts its wait again, so it can still be queued when the caller's wait is over.
             boolean isQueued = result == null && !unanswered.isEmpty() && stream.sent < waitEnd && stream.isWaiting();
             if (notDue == null && (isQueued || Holdfast.text(data, "code", "").equals("not-due"))) {
-                notDue = new Holdfast.Problem(409, "", 0);
+                notDue = new Holdfast.Problem(409, "");
                 isRunning = isQueued || Holdfast.text(data, "running", "").equals("true");
             }
             if (notDue == null) {
-                if (!Holdfast.text(data, "definite", "").equals("true")) unanswered.add(stream.index);
+                boolean hadNoEffect = stream.deadEnd != null || Holdfast.text(data, "definite", "").equals("true");
+                if (!hadNoEffect) unanswered.add(stream.index);
                 throw stream.failure(result);
             }
             unanswered.remove(stream.index);
             if (unanswered.isEmpty()) throw notDue;
             return null;
+        }
+
+        @Override
+        public boolean mustPersist() { // If an attempt may have used up the window, only a further one can save the run.
+            return lock != null || !unanswered.isEmpty();
         }
 
         private Holdfast.Lock readRenewal(Holdfast.Stream stream, Holdfast.Event result) throws IOException {
@@ -287,7 +293,7 @@ public final class Recipes {
             if (!job.hasRetry()) throw lock.lose(reason); // Another request would find the window used up.
             lock = null;
             unanswered.clear();
-            throw new Holdfast.Problem(409, "{\"code\": \"lock-lost\", \"detail\": \"the run was lost before it began\"}", 0);
+            throw new Holdfast.Problem(409, "{\"code\": \"lock-lost\", \"detail\": \"the run was lost before it began\"}");
         }
     }
 
@@ -305,6 +311,7 @@ public final class Recipes {
          * @throws Holdfast.LockLost if the leadership is lost
          */
         public void proclaim(String value) throws IOException, InterruptedException {
+            holdfast.requireOpen();
             if (isClosed) throw new IllegalStateException("the leadership of " + lock.name + " is closed");
             if (!held()) throw lock.lose("not-held");
             change(lock, "/v1/proclaim", "\"lock_id\": " + Holdfast.quoted(lock.id) + ", \"value\": " + Holdfast.quoted(value));
@@ -378,7 +385,7 @@ public final class Recipes {
             this.listener = listener;
         }
 
-        /** Completes when the observation is closed. It fails if the service refuses to go on, as after a key's revocation. */
+        /** Completes when it or its client is closed. It fails if the service refuses to go on, as after a key's revocation. */
         public CompletableFuture<Void> ended() {
             return ended.copy();
         }
@@ -393,14 +400,15 @@ public final class Recipes {
             try {
                 follow();
             } catch (Holdfast.Problem | InterruptedException | RuntimeException | Error failure) {
-                if (ended.completeExceptionally(failure)) log("stopped observing " + name, failure);
+                if (holdfast.isClosed()) ended.complete(null);
+                else if (ended.completeExceptionally(failure)) log("stopped observing " + name, failure);
             }
         }
 
         private void follow() throws Holdfast.Problem, InterruptedException {
             for (long pause = Holdfast.PAUSE_MIN; ; pause = Math.min(2 * pause, Holdfast.PAUSE_MAX)) {
                 long retryAfter = 0;
-                try (var stream = holdfast.new Stream("/v1/observe" + query(name), null)) {
+                try (var stream = holdfast.new Stream("/v1/observe" + query(name), null).endWithClient()) {
                     var event = stream.next(Holdfast.UNHEARD);
                     while (event != null && event.kind().equals("leader")) {
                         pause = Holdfast.PAUSE_MIN;
@@ -414,7 +422,7 @@ public final class Recipes {
                     }
                     stream.blameRouter();
                 }
-                Thread.sleep(Holdfast.withJitter(pause) + retryAfter);
+                holdfast.sleepWhileOpen(Holdfast.withJitter(pause) + retryAfter);
             }
         }
 

@@ -197,3 +197,8 @@ def test_example_for_spring_runs_once_when_its_timer_fires_twice(cluster, tmp_pa
 def test_recipes_follow_javas_habits(cluster, tmp_path):
     source = Path(__file__).with_name("Habits.java").read_text()
     assert run_with_recipes(source, cluster, tmp_path) == ["jobs", "elections", "observers"]
+
+
+def test_closing_a_client_ends_its_calls_and_threads_but_frees_no_lock(cluster, tmp_path):
+    source = Path(__file__).with_name("Closing.java").read_text()
+    assert run_with_recipes(source, cluster, tmp_path) == ["calls", "locks", "threads"]
