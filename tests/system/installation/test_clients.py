@@ -143,17 +143,18 @@ def test_jar_has_its_pom_the_licence_and_classes_for_java_17(dist: Path) -> None
 
 
 @needs("go", "git")
-def test_go_installs_the_module_from_a_git_address(settings: dict[str, str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("host", ["git.example.com", "github.com"])
+def test_go_installs_the_module_from_a_git_address(settings: dict[str, str], tmp_path: Path, host: str) -> None:
     repository, project = tmp_path / "repository", tmp_path / "project"
     shutil.copytree(LANGUAGES / "go", repository / "clientsdk/languages/go")
     (tmp_path / "gitconfig").write_text(
-        f'[url "{repository.as_uri()}"]\ninsteadOf = https://git.example.test/holdfast\n'
+        f'[url "{repository.as_uri()}"]\ninsteadOf = https://{host}/you/holdfast\n'
         '[protocol]\nallow = never\n[protocol "file"]\nallow = always\n'
         "[user]\nname = Test\nemail = test@example.test\n"
     )
     variables = {
         "GIT_CONFIG_GLOBAL": str(tmp_path / "gitconfig"),
-        "GOPRIVATE": "git.example.test",
+        "GOPRIVATE": host,
         "GOMODCACHE": str(tmp_path / "modules"),
         "GOFLAGS": "-modcacherw",  # so that the folder can be deleted
     }
@@ -162,11 +163,13 @@ def test_go_installs_the_module_from_a_git_address(settings: dict[str, str], tmp
     (project / "go.mod").write_text("module example\n\ngo 1.19\n")
     (project / "main.go").write_text(example("go", "go").replace('"example/holdfast"', '"holdfast"'))
     commit = run("git", "rev-parse", "HEAD", cwd=repository).strip()
-    install = example("go", "sh").replace("git.example.com/you", "git.example.test").replace("COMMIT", commit)
+    (address,) = re.findall(rf"{host}/\S+@COMMIT", (LANGUAGES / "go/README.md").read_text())
+    install = re.sub(r"[^=\s]+@COMMIT", address, example("go", "sh")).replace("COMMIT", commit)
     run("sh", "-ec", install, cwd=project, **variables)
     assert_token(run("go", "run", ".", cwd=project, **variables, **settings))
 
     *_, job, election = blocks((LANGUAGES / "go/README.md").read_text(), "go")
+    job = job.replace('"billing"', f'"billing from {host}"')  # Each case needs its own window.
     head = (project / "main.go").read_text().partition("func main")[0].replace('"time"', '"errors"')
     start = "func main() {\nclient, ctx := holdfast.Client{}, context.Background()\n"
     (project / "main.go").write_text(f"{head}{start}{{\n{job}}}\n{election}}}")

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import ssl
 import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+import trustme
 
 from tests.support.optional import needs
 from tests.system.integration.examples import blocks
@@ -118,6 +122,39 @@ def command(tmp_path_factory):
 
 class TestOptions(OptionTests):
     """The program imports the client from a package."""
+
+
+class RefusingHandler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        body = b'{"type": "urn:holdfast:error:forbidden", "code": "forbidden"}'
+        self.wfile.write(b"HTTP/1.1 403 Forbidden\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+
+@needs("openssl")
+def test_private_ca_keeps_the_client_certificate_of_the_key_store(command, cluster, tmp_path):
+    ca, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("127.0.0.1").configure_cert(context)
+    ca.configure_trust(context)
+    context.verify_mode = ssl.CERT_REQUIRED
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    ca.issue_cert("client.example").private_key_and_cert_chain_pem.write_to_path(tmp_path / "client.pem")
+    export = ["openssl", "pkcs12", "-export", "-in", "client.pem", "-out", "client.p12", "-passout", "pass:secret"]
+    subprocess.run(export, cwd=tmp_path, check=True)
+    variables = {
+        "HOLDFAST_CA": str(tmp_path / "ca.pem"),
+        "JAVA_TOOL_OPTIONS": f"-Djavax.net.ssl.keyStore={tmp_path}/client.p12 -Djavax.net.ssl.keyStorePassword=secret",
+    }
+    with HTTPServer(("127.0.0.1", 0), RefusingHandler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            with Program(
+                [*command, "get", "x"], cluster, f"https://127.0.0.1:{server.server_port}", **variables
+            ) as run:
+                assert run.said() == "forbidden"
+        finally:
+            server.shutdown()
 
 
 def test_semaphore_in_the_readme_runs(cluster, tmp_path):
