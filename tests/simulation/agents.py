@@ -7,6 +7,7 @@ import contextlib
 import copy
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from inspect import isfunction
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -222,9 +223,8 @@ class Machine:
         """Return the callers of the agent's operations that are queued, in flight or waiting for a retry."""
         core = self.link.core
         sent = [caller for group in core.groups.values() for caller in group.writes.callers()]
-        paused = [
-            call.args[0].__self__ for _, _, call in core._timers if getattr(call, "func", None) == core._run_retry
-        ]
+        retries = [call.args[0] for _, _, call in core._timers if getattr(call, "func", None) == core._run_retry]
+        paused = [(retry.func if isinstance(retry, partial) else retry).__self__ for retry in retries]
         return [*sent, *paused]
 
     def _excuse_errands(self) -> None:
