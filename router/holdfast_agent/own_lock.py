@@ -107,7 +107,7 @@ class OwnLock(HeldLock):
         process.add_held(self, self.id)
         self.upstream.count_operation()
         if self.hold.in_doubt:
-            self.query_lease(self.reply)
+            self.query_lease(_GrantReply(self))
         else:
             self.last_heartbeat_ms = self.upstream.core.now_ms
             self._send_grant()
@@ -237,6 +237,9 @@ class OwnLock(HeldLock):
         if not (self.hold.outlives_loss or outlives_loss(self.hold.reason, is_shared=self.process.hands_over_at_exit)):
             self.release_if_lost()
 
+    def may_be_grant_of(self, acquire_id: int) -> bool:
+        return self.id == acquire_id
+
     def cancel(self) -> None:
         """Undo the acquire, whether it is still pending or was granted."""
         if self.reply.span is not None:
@@ -345,3 +348,19 @@ class OwnLock(HeldLock):
         if hold.reason:
             lock.lost_at_ms = upstream.core.clock()
         return lock
+
+
+class _GrantReply(Reply):
+    """The response to an acquire whose grant awaits a renewal, and may therefore still fail."""
+
+    __slots__ = ("_acquire_id", "_process")
+
+    def __init__(self, lock: OwnLock) -> None:
+        reply = lock.reply
+        super().__init__(reply.outlet, reply.request_id, reply.upstream)
+        self.arrived_ms, self.trace, self.span = reply.arrived_ms, reply.trace, reply.span
+        self._process, self._acquire_id = lock.process, lock.id
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._process.cancel_grant(self._acquire_id)  # The process gets no token, so it cannot release the lock.
+        super().set_exception(exception)

@@ -29,6 +29,8 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "doubtful-grant-is-broken": "an agent releases a grant whose loss fails the acquire after a pause of its machine",
+    "agent-killed-between-retries": "an agent may be killed while a rejected release or hand-over awaits its retry",
     "request-in-flight-during-move": "a client that waits to move pauses between its pings to the other router",
     "timers-run-before-their-time": "a direct run of a client's timers leaves no old timer that delays a loss",
     "agent-stops-before-hand-over": "an expired lock is handed over although its agent stops just after the deadline",
