@@ -38,8 +38,13 @@ class Reporting:
         self.now = 100.0
         self.heard = True
         self.said: list[Usage] = []
+        self.roles_sent_at: list[float] = []
         self.reporter = UsageReporter(
-            {1: self.cluster.machine}, {1: self.replica}, send=self._send, now=lambda: self.now
+            {1: self.cluster.machine},
+            {1: self.replica},
+            send=self._send,
+            send_roles=lambda: self.roles_sent_at.append(self.now),
+            now=lambda: self.now,
         )
 
     def _send(self, report: Report) -> bool:
@@ -192,3 +197,12 @@ async def test_new_balancer_learns_of_many_tenants_in_steps_and_of_used_ones_fir
     assert [len(step) for step in steps] == [SWEPT_PER_SCAN, SWEPT_PER_SCAN, 1, 0]
     assert use(tenants, 1) in steps[0]
     assert len({usage.tenant for step in steps for usage in step}) == tenants
+
+
+async def test_roles_are_repeated_while_the_node_leads_a_group(reporting: Reporting) -> None:
+    await reporting.begin()
+    for is_leading in (True, True, False, False):
+        reporting.replica.ready = is_leading
+        reporting.now += REPEAT_S / 2
+        await reporting.scan()
+    assert reporting.roles_sent_at == [100.0, 100.0 + REPEAT_S]
