@@ -579,3 +579,18 @@ await assert.rejects(holdfast.lock('misrouted', { ttlMs: 600_000 }), /HTTP 404.*
 while ((await holdfast.get('misrouted')).held) await sleep(100)
 """
     run(program, cluster)
+
+
+def test_once_that_may_have_used_up_the_window_does_not_report_a_skip(cluster):
+    program = """
+const problem = (code, status) => Response.json({ type: `urn:holdfast:error:${code}`, code }, { status })
+let responses
+globalThis.fetch = async () => responses.shift() ?? problem('not-due', 409)
+for (const [code, status] of [['outcome-unknown', 503], ['lock-lost', 409]]) {
+  responses = [problem(code, status)]
+  await assert.rejects(holdfast.once('doubt', { everyMs: 3e10 }, assert.fail), { code })
+  responses = [problem(code, status)]
+  assert.equal((await holdfast.once('doubt', { everyMs: 3e10, retry: true }, assert.fail)).ran, false)
+}
+"""
+    run(program, cluster)
