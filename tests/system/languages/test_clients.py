@@ -257,6 +257,9 @@ class Scripted(BaseHTTPRequestHandler):
         self.rfile.read(1)  # until the client hangs up
 
     def _answer(self, status, text):
+        if status >= 400 and text.startswith("{"):
+            problem = json.loads(text)
+            text = json.dumps({"type": f"urn:holdfast:error:{problem['code']}", **problem})
         self.send_response(status)
         self.end_headers()
         self.wfile.write(text.encode())
@@ -397,6 +400,8 @@ class SlowRenewals(Scripted):
         elif self.path == "/v1/hold/resume":
             self.server.is_resuming.set()
             self.server.resumed_at = time.monotonic()
+        elif self.path == "/v1/get":  # The JavaScript client's thread checks that it reaches the router.
+            self._answer(200, "{}")
         self.rfile.read(1)  # until the client hangs up
 
 
