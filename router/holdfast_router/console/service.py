@@ -60,6 +60,7 @@ RECIPES_PER_PAGE: Final = 200
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
 
+_PLAN_AMOUNTS: Final = {name: {"weight": plan.weight, "quotas": plan.quotas} for name, plan in PLANS.items()}
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _PROXY_HEADERS: Final = (b"forwarded", b"x-forwarded-for", b"x-forwarded-proto", b"x-forwarded-prefix")
 _SECURITY_HEADERS: Final = {
@@ -332,7 +333,7 @@ class Console:
     async def _get_plans(self, request: Request) -> ASGIApp:
         """Return the choices for a new tenant: the plans and, if there are several, the pools."""
         caller = self._require_operator(request)
-        choices: dict[str, object] = {"plans": list(PLANS), "default": DEFAULT_PLAN}
+        choices: dict[str, object] = {"plans": list(PLANS), "default": DEFAULT_PLAN, "amounts": _PLAN_AMOUNTS}
         if len(self._directory.pools) > 1:
             found = await self._operations.administer(caller, ListPools())
             assert isinstance(found, PoolList)

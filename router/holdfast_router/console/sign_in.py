@@ -89,6 +89,9 @@ class SignIn:
             raise Unauthenticated("sign in with an API key") from None
         if content.until_s <= self._clock():
             raise Unauthenticated("this sign-in has expired: sign in again")
+        # All tabs share the cookie, so each tab sends the id of the key that it shows.
+        if request.header(b"holdfast-signed-in") not in ("", content.key):
+            raise Unauthenticated("another tab has signed in with a different key: reload to use it, or sign in again")
         return self._principal(content.key)
 
     def _cookie(self, request: Request, value: str, max_age_s: int) -> str:

@@ -35,7 +35,7 @@ _FIND: Final = """
     })"""
 _SIGN_OUT: Final = """
     history.replaceState(null, "", "/console");
-    document.querySelector("dialog")?.close();
+    document.querySelector("dialog")?.remove();
     document.querySelector("header button")?.click();
     return document.querySelector("header button, .sign-in") !== null"""
 DESKTOP: Final = (1280, 800)

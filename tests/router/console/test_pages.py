@@ -324,7 +324,7 @@ def test_session_can_be_ended_from_sessions_page(served: Served, browser: Browse
     browser.press("End")
     browser.one("dialog input[name=reason]").send_keys("test")
     browser.press("End session", within="dialog")
-    browser.until(lambda: browser.texts("#news") == ["The session was ended"])
+    browser.one("#news", "The session was ended")
     browser.open("audit?action=session")
     browser.one("tbody td", session["id"])
 

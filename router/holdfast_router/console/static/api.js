@@ -1,17 +1,23 @@
 // Sends requests to the router. The admin requests are documented at /docs.
 
 export class Problem extends Error {
-  /** A `status` of 0 means that no router responded. */
-  constructor(status, text) {
+  /** A `status` of 0 means that no router responded. `isDefinite` means that the request certainly changed nothing. */
+  constructor(status, text, isDefinite = status > 0 && status < 500) {
     super(text);
     this.status = status;
+    this.isDefinite = isDefinite;
   }
 }
 
 const ANSWER_MS = 20_000;
 
-export async function ask(method, path, body) {
-  const headers = body === undefined ? {} : { "Content-Type": "application/json" };
+let shownKey = "";
+
+/** Send all further requests as the API key with this id. The router refuses them once another tab has changed the sign-in. */
+export const actAs = (key) => (shownKey = key);
+
+export async function ask(method, path, body, more = {}) {
+  const headers = { "Holdfast-Signed-In": shownKey, ...(body !== undefined && { "Content-Type": "application/json" }), ...more };
   let answer;
   try {
     answer = await fetch(`/console/${path}`, {
@@ -23,8 +29,9 @@ export async function ask(method, path, body) {
   } catch {
     throw new Problem(0, "The router is not responding. This page will keep retrying.");
   }
-  const told = await answer.json().catch(() => ({}));
-  if (!answer.ok) throw new Problem(answer.status, told.detail ?? `the router responded with status ${answer.status}`);
+  const told = await answer.json().catch(() => null);
+  if (!answer.ok) throw new Problem(answer.status, told?.detail ?? `the router responded with status ${answer.status}`, told?.definite);
+  if (!told) throw new Problem(0, "The router's response is incomplete.");
   return told;
 }
 
@@ -35,8 +42,8 @@ export function query(path, fields) {
 }
 
 /** Send an admin request and return its result. */
-export async function admin(type, fields) {
-  return (await ask("POST", "admin", { type, ...fields })).result;
+export async function admin(type, fields, headers) {
+  return (await ask("POST", "admin", { type, ...fields }, headers)).result;
 }
 
 /** Return the result of a read, or {note} if the cluster keeps no history, a group does not respond or the tenant is

@@ -1,7 +1,7 @@
 // The application shell: sign-in, navigation, the summary bar and periodic refresh.
 
-import { askFor } from "./actions.js";
-import { Problem, ask, query } from "./api.js";
+import { showNotice } from "./actions.js";
+import { Problem, actAs, ask, query } from "./api.js";
 import { audit } from "./audit.js";
 import { cluster } from "./cluster.js";
 import { connections } from "./connections.js";
@@ -270,6 +270,7 @@ function signIn(why = "") {
     const form = event.target;
     try {
       me = await ask("POST", "session", { api_key: form.elements.key.value });
+      actAs(me.key);
     } catch (error) {
       const isUnknown = error.status === 401 && !error.message.includes("expired");
       return signIn(isUnknown ? "This API key is not valid for this cluster." : error.message);
@@ -304,7 +305,7 @@ async function signOut() {
   try {
     await ask("DELETE", "session");
   } catch (error) {
-    await askFor({ title: "You are still signed in", text: h("p", {}, error.message) });
+    showNotice("You may still be signed in", error.status ? error.message : "The router did not respond. Try again.");
     return;
   }
   signIn();
@@ -327,6 +328,7 @@ window.addEventListener("hashchange", () => me && open());
 for (;;) {
   try {
     me = await ask("GET", "session");
+    actAs(me.key);
     open();
     break;
   } catch (error) {

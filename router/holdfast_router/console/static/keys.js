@@ -1,6 +1,6 @@
 // The page that lists a tenant's API keys.
 
-import { act, askFor, showSecret } from "./actions.js";
+import { atTheLatest, change, refusal } from "./actions.js";
 import { admin, orNote } from "./api.js";
 import { audit } from "./audit.js";
 import { ACTIONS, absolute, duration, field, h, hint, note, number, options, own, panel, since, table } from "./dom.js";
@@ -96,11 +96,11 @@ export const keys = {
         since(key.created_ms),
         expiryOf(key),
         ...(usage.keys ? useOf(used.get(key.id)) : []),
-        isAdmin && h(
+        isAdmin && key.prefix.startsWith(scope.me.prefix) && h(
           "div",
           { class: "row-actions" },
-          !key.replaced && keyButton("Rotate", key, () => rotate(scope, key)),
-          keyButton("Revoke", key, () => revoke(scope, key), "danger"),
+          !key.replaced && keyButton("Rotate", key, () => rotate(scope, tenant, key)),
+          keyButton("Revoke", key, () => revoke(scope, tenant, key), "danger"),
         ),
       ],
     }));
@@ -123,58 +123,78 @@ export const keys = {
   },
 };
 
-async function create(scope, tenant) {
+const warning = (text) => h("p", { class: "problem" }, text);
+const described = (tenant, key) => h("p", {}, own(key.name), ` ${key.id} of ${tenant.id}, created ${absolute(key.created_ms)}`);
+
+function create(scope, tenant) {
   const isOperator = tenant.id === "operator";
-  const given = await askFor({
-    title: "Create an API key",
+  const prefix = { name: "prefix", value: scope.me.prefix, pattern: "\\S(.*\\S)?", title: "The prefix must not start or end with a space." };
+  change(scope, {
+    title: `Create an API key for ${tenant.id}`,
     text: isOperator &&
       h("p", { class: "note warn" }, "This key can read all tenants. To create a key for one tenant, open that tenant first."),
     fields: [
       field("Name", h("input", { name: "name", maxlength: 100, required: true })),
       isOperator && requiredChoice("Tenant", "tenant", [[tenant.id, "operator: all tenants"]]),
       field("Role", h("select", { name: "role" }, options(isOperator ? "read" : "locks", ROLES))),
-      field("Lock name prefix (leave empty to allow all names)", h("input", { name: "prefix" })),
+      field(`Lock name prefix (${scope.me.prefix ? "must start with that of your key" : "leave empty to allow all names"})`, h("input", prefix)),
       lifetimeField("Expires", "never"),
     ],
     action: "Create key",
+    request: (given) =>
+      ["key.create", { tenant: tenant.id, name: given.name, role: given.role, prefix: given.prefix, expires_in_ms: lifetimeOf(given) }],
+    done: () => "The key was created",
+    check: "Confirm again with the same values to get the secret. If that fails and the key is listed, rotate it.",
   });
-  if (!given) return;
-  const request = { tenant: tenant.id, name: given.name, role: given.role, prefix: given.prefix, expires_in_ms: lifetimeOf(given) };
-  const made = await act(scope, "The key was created", () => admin("key.create", request));
-  if (made) await showSecret(made.api_key);
 }
 
-async function rotate(scope, key) {
-  const given = await askFor({
+function rotate(scope, tenant, key) {
+  change(scope, {
     title: "Rotate this key?",
     text: [
-      h("p", {}, own(key.name), ` ${key.id}, created ${absolute(key.created_ms)}`),
+      described(tenant, key),
       h("p", {}, "The new key gets the same name, role and prefix. Give it to your programs before the old key ends."),
       h("p", {}, "Programs that still use the old key then lose their locks."),
+      key.id === scope.me.key &&
+        warning("You are signed in with this key: you will be signed out when it ends. If it ends at once and the new secret " +
+          "is lost, you need another admin key to get back in."),
     ],
     fields: [
       requiredChoice("The old key ends, at the latest", "overlap", OVERLAPS),
       lifetimeField("The new key expires", key.expires_ms ? "after the same lifetime as the old key" : "never"),
     ],
     action: "Rotate key",
+    request: (given) => ["key.rotate", { key: key.id, overlap_ms: Number(given.overlap), expires_in_ms: lifetimeOf(given) }],
+    done: ({ overlap }) =>
+      `The key was rotated. The old key ${Number(overlap) ? `ends ${atTheLatest(Math.min(Number(overlap), remainingMs(key)))}` : "has ended"}.`,
+    check: "The old key may have ended. Confirm again with the same values to get the new secret. If that fails and a new key " +
+      "of this name is listed, rotate that one.",
   });
-  if (!given) return;
-  const request = { key: key.id, overlap_ms: Number(given.overlap), expires_in_ms: lifetimeOf(given) };
-  const made = await act(scope, "The key was rotated", () => admin("key.rotate", request));
-  if (made) await showSecret(made.api_key);
 }
 
-async function revoke(scope, key) {
-  const isOwn = key.id === scope.me.key;
-  const given = await askFor({
+function revoke(scope, tenant, key) {
+  const managesAll = (one) => one.role === "admin" && !one.prefix && remainingMs(one) > 0;
+  const isLast = (keys) => managesAll(key) && !keys.some((one) => one.id !== key.id && managesAll(one));
+  const isOperator = tenant.id === "operator";
+  const lastOfOperator = "This is the operator's last admin key, without which the cluster cannot be managed. Create another first.";
+  change(scope, {
     title: "Revoke this key?",
     text: [
-      h("p", {}, own(key.name), ` ${key.id}, created ${absolute(key.created_ms)}`),
+      described(tenant, key),
       h("p", {}, "Programs that use this key are disconnected immediately, and lose their locks when the leases expire."),
-      isOwn && h("p", { class: "problem" }, "You are signed in with this key: you will be signed out."),
+      key.id === scope.me.key && warning("You are signed in with this key: you will be signed out."),
+      isLast(tenant.keys) &&
+        warning(isOperator ? lastOfOperator : "This is the tenant's last admin key for all names. Only the operator can create another."),
     ],
     action: "Revoke key",
     danger: true,
+    async request() {
+      const isNowLast = isLast((await admin("tenant.show", { tenant: tenant.id })).keys);
+      if (isNowLast && isOperator) throw refusal(lastOfOperator);
+      if (isNowLast && !isLast(tenant.keys)) throw refusal("This has become the tenant's last admin key. To revoke it anyway, open this dialog again.");
+      return ["key.revoke", { key: key.id }];
+    },
+    done: () => "The key was revoked. Locks that were acquired with it pass on when their leases expire.",
+    check: "Check whether the key is still listed.",
   });
-  if (given) await act(scope, "The key was revoked", () => admin("key.revoke", { key: key.id }));
 }

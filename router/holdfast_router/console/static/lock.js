@@ -1,6 +1,6 @@
 // The page for a single lock: its holders, queue, marks, history and admin actions.
 
-import { act, askFor, reason } from "./actions.js";
+import { atTheLatest, change, reason, refusal, withoutWaiting } from "./actions.js";
 import { admin, cached, failureOf, orNote } from "./api.js";
 import { audit, auditTable } from "./audit.js";
 import { absolute, duration, elapsed, h, hint, number, own, panel, since, table } from "./dom.js";
@@ -60,6 +60,7 @@ function holders(scope, lock) {
   const state = lock.closed_ms ? `Closed for ${duration(lock.closed_ms)} because a lease expired.` : "This lock is not held.";
   return [
     table("Holders", columns, rows, state),
+    rows.length > 0 && lock.holders.every((one) => one.leaving) && h("p", { class: "note warn" }, passesOn(lock)),
     lock.holder_count > rows.length && hint(`Showing the first ${rows.length} of ${number(lock.holder_count)} holders.`),
     lock.holders.some((one) => one.tree) && hint("A tree lock also conflicts with the tree locks above and below its name."),
   ];
@@ -200,49 +201,92 @@ export const lock = {
   },
 };
 
-export async function unmark(scope, lock) {
-  const given = await askFor({
+/** Return when a lock passes on whose holders can no longer renew it. */
+const passesOn = ({ holders }) =>
+  `The lock passes on when ${holders.length > 1 ? "its holders stop" : "its holder stops"}, ` +
+  `${atTheLatest(Math.max(...holders.map((one) => one.remaining_ms)))}. To free it now, break it and select "Do not wait".`;
+
+const named = (scope, name) => h("p", {}, own(name, { class: "own all" }), ` of ${scope.tenant}`);
+const reread = (scope, { name }) => admin("lock.show", { tenant: scope.asked, name });
+const kindsOf = (lock) => lock.marks.map((one) => one.kind).sort().join(", ");
+
+function unmark(scope, lock) {
+  change(scope, {
     title: "Remove the marks of this name?",
     text: [
-      h("p", {}, own(lock.name)),
+      named(scope, lock.name),
+      h("p", {}, `Its marks: ${kindsOf(lock)}.`),
       h("p", {}, "Without a gate, stale fencing tokens are accepted again. Without a window, a job may run twice. Without an " +
         "offer, the name cannot be claimed by prefix."),
     ],
     fields: [reason()],
     action: "Remove marks",
     danger: true,
-  });
-  if (!given) return;
-  await act(scope, "The marks were removed", async () => {
-    await admin("lock.unmark", { tenant: scope.asked, name: lock.name, reason: given.reason });
-    scope.kept.audited = scope.kept.job = undefined;
+    async request(given) {
+      if (kindsOf(await reread(scope, lock)) !== kindsOf(lock)) throw refusal("The marks have changed. Cancel, and check them again.");
+      return ["lock.unmark", { tenant: scope.asked, name: lock.name, reason: given.reason }];
+    },
+    done: () => "The marks were removed",
+    check: "Check whether this page still lists the marks.",
   });
 }
 
-async function breakLock(scope, lock) {
-  const given = await askFor({
+export function forgetJob(scope, { name, started_s }) {
+  change(scope, reread(scope, { name }).then((lock) => {
+    const others = kindsOf({ marks: lock.marks.filter((one) => one.kind !== "window") });
+    return {
+      title: "Forget this job?",
+      text: [
+        named(scope, name),
+        h("p", {}, "The job is no longer listed or reported as overdue. If it is started again, it runs at once."),
+        others && h("p", { class: "problem" }, `This also removes the other marks of its name: ${others}.`),
+      ],
+      fields: [reason()],
+      action: "Forget job",
+      danger: true,
+      async request(given) {
+        const present = await reread(scope, lock);
+        const hasChanged = kindsOf(present) !== kindsOf(lock) || (await loadJob(scope, present))?.started_s !== started_s;
+        if (hasChanged) throw refusal("The job has run or changed meanwhile. Cancel, and check it again.");
+        return ["lock.unmark", { tenant: scope.asked, name, reason: given.reason }];
+      },
+      done: () => "The job was forgotten",
+      check: "Check whether the job is still listed.",
+    };
+  }));
+}
+
+function breakLock(scope, lock) {
+  const tokensOf = ({ holders }) => holders.map((one) => one.token).sort((one, other) => one - other);
+  const tokens = tokensOf(lock);
+  const holder = (one) => h("li", {}, ownerOf(one, { class: "own all" }), ` token ${one.token}, `, modeOf(one, lock), " ", origin(one));
+  const unlisted = lock.holder_count - tokens.length;
+  let present;
+  change(scope, {
     title: "Break this lock?",
     text: [
-      h("p", {}, own(lock.name)),
-      h("p", {}, "The holder is notified that it must stop. The next waiter gets the lock when the holder has stopped or its " +
-        "lease has expired."),
+      named(scope, lock.name),
+      h("ul", { class: "targets", "aria-label": "Holders that lose the lock" }, lock.holders.map(holder)),
+      unlisted > 0 && h("p", { class: "note warn" }, `The other ${number(unlisted)} holders keep the lock.`),
+      h("p", {}, "Each of these holders is notified that it must stop. The next waiter gets the lock when they have stopped or " +
+        "their leases have expired."),
       lock.holders[0]?.redis_type && h("p", {}, "A Redis client cannot be notified. Its key can no longer be extended, and " +
         "stays until it expires or is deleted. A key without a TTL can be broken only without waiting."),
     ],
-    fields: [
-      reason("the holder"),
-      h("label", { class: "check" }, h("input", { type: "checkbox", name: "now" }), "Do not wait for the holder. Two holders " +
-        "may then run at the same time, and only fencing tokens protect your data."),
-    ],
+    fields: [reason("the holder"), withoutWaiting("the holder")],
     action: "Break lock",
     danger: true,
-  });
-  if (!given) return;
-  // Identify a single holder by its token, so that the request cannot break the next holder's lock instead.
-  const token = lock.holder_count === 1 ? lock.holders[0].token : 0;
-  const asked = { tenant: scope.asked, name: lock.name, token, reason: given.reason, now: "now" in given };
-  await act(scope, "The lock was broken", async () => {
-    await admin("lock.break", asked);
-    scope.kept.audited = undefined;
+    async request(given) {
+      present = await reread(scope, lock);
+      if (String(tokensOf(present)) !== String(tokens)) throw refusal("The holders have changed. Cancel, and check who holds the lock now.");
+      // The tokens keep the request from hitting a holder that arrives after this check. Routers of 0.11.0 accept no list.
+      const token = tokens.length > 1 ? tokens : tokens[0];
+      return ["lock.break", { tenant: scope.asked, name: lock.name, token, reason: given.reason, now: "now" in given }];
+    },
+    done: (given) => {
+      if (unlisted > 0) return `The lock was taken from ${tokens.length} holders. The others keep it.`;
+      return "now" in given ? "The lock was broken" : `The lock was broken. ${passesOn(present)}`;
+    },
+    check: "Check whether this page shows the holders as being revoked, or as gone.",
   });
 }

@@ -1,11 +1,12 @@
 // The Sessions page. A session is a single lease for many locks, and has a part in each group that it uses.
 
-import { act, askFor, reason } from "./actions.js";
+import { atTheLatest, change, reason, withoutWaiting } from "./actions.js";
 import { admin } from "./api.js";
 import { ACTIONS, duration, h, number, own, processText, table } from "./dom.js";
 import { cursorOf, incomplete, pager } from "./locks.js";
 
 const PAGE = 100;
+const ENDED = "Ended, and no longer counted. It keeps its locks until its program stops or its lease expires.";
 
 /** Return the cursor from which the list starts with this session id. */
 const justBefore = (id) => (/^[0-9a-f]{32}$/.test(id) && /[^0]/.test(id) ? (BigInt(`0x${id}`) - 1n).toString(16).padStart(32, "0") : "");
@@ -21,6 +22,7 @@ function whole(parts) {
       known.remaining_ms = Math.min(known.remaining_ms, part.remaining_ms);
       known.metadata ||= part.metadata;
       known.process ??= part.process;
+      known.leaving &&= part.leaving;
     } else {
       found.set(part.session, { ...part });
     }
@@ -44,7 +46,7 @@ export const sessions = {
     const rows = all.map((one) => ({
       key: one.session,
       cells: [
-        [one.metadata ? [own(one.metadata), " "] : "", h("small", {}, one.session)],
+        [one.metadata ? [own(one.metadata), " "] : "", h("small", {}, one.session), one.leaving && h("span", { class: "below warn" }, " ", ENDED)],
         processText(one.process) ?? "–",
         number(one.held),
         number(one.waiting),
@@ -73,18 +75,23 @@ export const sessions = {
   },
 };
 
-async function end(scope, session) {
-  const given = await askFor({
+function end(scope, session) {
+  change(scope, {
     title: "End this session?",
     text: [
-      h("p", {}, session.metadata && own(session.metadata), " ", h("small", {}, session.session)),
+      h("p", {}, session.metadata && own(session.metadata), " ", h("small", {}, session.session), ` of ${scope.tenant}`),
       h("p", {}, `The program is notified that it must stop, and loses the session's locks (${number(session.held)} held).`),
     ],
-    fields: [reason("the program")],
+    fields: [reason("the program"), withoutWaiting("the program")],
     action: "End session",
     danger: true,
+    request: (given) => ["session.end", { tenant: scope.asked, session: session.session, reason: given.reason, now: "now" in given || undefined }],
+    // The program may have renewed the lease while the dialog was open, so only the TTL is a limit.
+    done: (given) =>
+      "now" in given
+        ? "The session was ended"
+        : `The session was ended. Its locks pass on when the program stops, ${atTheLatest(session.ttl_ms)}. To free them now, end it ` +
+          'again and select "Do not wait".',
+    check: "Check whether this page shows the session as ended, or no longer lists it.",
   });
-  if (!given) return;
-  const asked = { tenant: scope.asked, session: session.session, reason: given.reason };
-  await act(scope, "The session was ended", () => admin("session.end", asked));
 }

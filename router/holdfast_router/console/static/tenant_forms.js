@@ -1,8 +1,8 @@
 // The operator's dialogs for creating, suspending and resuming a tenant, and for changing its quotas.
 
-import { act, askFor, reason, showSecret } from "./actions.js";
+import { change, reason, refusal } from "./actions.js";
 import { admin, ask } from "./api.js";
-import { announce, field, h, hint, options } from "./dom.js";
+import { field, h, hint, options } from "./dom.js";
 
 /** The description of each quota. */
 export const QUOTAS = {
@@ -18,18 +18,15 @@ export const QUOTAS = {
 };
 
 const amountField = (label, name, value, min = 0) =>
-  field(label, h("input", { type: "number", name, value, min, step: 1, placeholder: name === "burst" ? "twice the rate" : "as in the plan" }));
+  field(label, h("input", { type: "number", name, value, min, max: Number.MAX_SAFE_INTEGER, step: 1, placeholder: name === "burst" ? "twice the rate" : "as in the plan" }));
 
-/** Return the value that the field of a quota starts with. A default burst stays empty, so that it follows the rate. */
-const initial = (quotas, name) => (name === "burst" && quotas?.burst === 2 * quotas?.rate ? undefined : quotas?.[name]);
+const LABELS = { ...QUOTAS, weight: "Weight" };
 
-const amountFields = (tenant) =>
-  h(
-    "div",
-    { class: "pairs" },
-    Object.entries(QUOTAS).map(([name, label]) => amountField(label, name, initial(tenant?.quotas, name))),
-    amountField("Weight", "weight", tenant?.weight, 1),
-  );
+/** Return the values of the fields for a tenant or a plan. A default burst stays empty, so that it follows the rate. */
+const valuesOf = ({ quotas, weight }) => ({ ...quotas, weight, burst: quotas.burst === 2 * quotas.rate ? "" : quotas.burst });
+
+const amountFields = (values = {}) =>
+  h("div", { class: "pairs" }, Object.entries(LABELS).map(([name, label]) => amountField(label, name, values[name], Number(name === "weight"))));
 
 const planField = (plans, chosen, onchange) =>
   field("Plan", h("select", { name: "plan", onchange }, options(chosen, plans.map((plan) => [plan, plan]))));
@@ -47,70 +44,85 @@ function amountsOf(given) {
   return { quotas, weight: given.weight === "" ? null : Number(given.weight) };
 }
 
-export async function createTenant(scope) {
-  const found = await act(scope, "", () => ask("GET", "plans"));
-  if (!found) return;
-  const made = await askFor({
-    title: "Create a tenant",
-    fields: [
-      field("Id (lowercase letters, digits and hyphens)", h("input", { name: "id", maxlength: 63, required: true, autocomplete: "off" })),
-      field("Display name (optional)", h("input", { name: "display", autocomplete: "off" })),
-      found.pools && poolField(found.pools),
-      planField(found.plans, found.default),
-      amountFields(null),
-    ],
-    action: "Create tenant",
-    send: (given) => admin("tenant.create", { id: given.id, display: given.display, pool: given.pool, plan: given.plan, ...amountsOf(given) }),
-  });
-  if (!made) return;
-  announce(`Tenant ${made.tenant.id} was created`);
-  scope.reload();
-  await showSecret(made.api_key);
-}
+export const createTenant = (scope) => change(scope, ask("GET", "plans").then(creationForm));
 
-export async function editQuotas(scope, tenant) {
-  const found = await act(scope, "", () => ask("GET", "plans"));
-  if (!found) return;
-  const clear = (event) => event.target.form.querySelectorAll("input").forEach((input) => (input.value = ""));
-  const isOwn = (plan) => !found.plans.includes(plan);
-  const changed = await askFor({
+const creationForm = (found) => ({
+  title: "Create a tenant",
+  fields: [
+    field("Id (lowercase letters, digits and hyphens)", h("input", { name: "id", maxlength: 63, required: true, autocomplete: "off" })),
+    field("Display name (optional)", h("input", { name: "display", autocomplete: "off" })),
+    found.pools && poolField(found.pools),
+    planField(found.plans, found.default),
+    amountFields(),
+  ],
+  action: "Create tenant",
+  request: (given) => ["tenant.create", { id: given.id, display: given.display, pool: given.pool, plan: given.plan, ...amountsOf(given) }],
+  done: ({ id }) => `Tenant ${id} was created`,
+  check: "Confirm again with the same values to get its key. If that fails and the tenant is listed, rotate its first key.",
+});
+
+export const editQuotas = (scope, { id }) =>
+  change(scope, Promise.all([ask("GET", "plans"), admin("tenant.show", { tenant: id })]).then((both) => quotasForm(...both)));
+
+function quotasForm({ plans, amounts }, tenant) {
+  const isOwn = (plan) => !plans.includes(plan);
+  /** Fill in the selected plan's values, except for the tenant's custom ones. A new default leaves typed text alone. */
+  const fill = ({ elements }) => {
+    const [present, before, after] = [tenant, amounts?.[tenant.plan], amounts?.[elements.plan.value]].map((one) => one && valuesOf(one));
+    for (const name of Object.keys(LABELS)) {
+      elements[name].defaultValue = (after && present[name] === before?.[name] ? after : present)[name];
+    }
+  };
+  return {
     title: `Quotas of ${tenant.id}`,
     fields: [
-      planField([...new Set([...found.plans, tenant.plan])], tenant.plan, clear),
-      amountFields(tenant),
+      planField([...new Set([...plans, tenant.plan])], tenant.plan, (event) => fill(event.target.form)),
+      amountFields(valuesOf(tenant)),
       hint(isOwn(tenant.plan)
-        ? `The plan ${tenant.plan} comes from a tenants file, so an empty field keeps its value. Selecting another plan empties all fields.`
-        : "An empty field gets its default. Selecting a plan empties all fields."),
+        ? `The plan ${tenant.plan} comes from a tenants file, so an empty field keeps its value. With another plan, it gets that plan's value.`
+        : "An empty field gets the plan's value. Selecting another plan keeps the values that differ from the present one."),
     ],
     action: "Save quotas",
-    // The version keeps the request from undoing a change that was made while the dialog was open.
-    send: ({ plan, ...given }) =>
-      admin("tenant.set", { tenant: tenant.id, version: tenant.version, plan: isOwn(plan) ? undefined : plan, ...amountsOf(given) }),
-  });
-  if (changed) announce("The quotas were saved");
-  scope.reload();
+    async request({ plan, ...given }, form) {
+      // A tenant's version also changes with its keys, so only a comparison shows whether saving would undo a change.
+      const shown = tenant;
+      tenant = await admin("tenant.show", { tenant: shown.id });
+      const [before, after] = [shown, tenant].map((one) => ({ ...one.quotas, weight: one.weight, plan: one.plan }));
+      const changed = Object.keys(after).filter((name) => after[name] !== before[name]);
+      if (changed.length) {
+        if (![...form.elements.plan].some(({ value }) => value === tenant.plan)) form.elements.plan.append(...options("", [[tenant.plan, tenant.plan]]));
+        if (plan === shown.plan) form.elements.plan.value = tenant.plan;
+        fill(form);
+        throw refusal(`These values have changed meanwhile: ${changed.map((name) => `${LABELS[name] ?? "Plan"} is now ${after[name]}`).join(", ")}. ` +
+          "The fields that you have not edited are up to date. Check them, and save again.");
+      }
+      return ["tenant.set", { tenant: tenant.id, version: tenant.version, plan: isOwn(plan) ? undefined : plan, ...amountsOf(given) }];
+    },
+    done: () => "The quotas were saved",
+    check: "Check the tenant's Quotas page.",
+  };
 }
 
-export async function suspendTenant(scope, { id }) {
-  const done = await askFor({
+const CHECK_STATE = "Check whether the Tenants page lists the tenant as suspended.";
+
+export const suspendTenant = (scope, { id }) =>
+  change(scope, {
     title: `Suspend ${id}?`,
     text: h("p", {}, "All its API keys stop working until you resume it. Its programs cannot renew their leases, so they lose their locks."),
     fields: [reason(), hint("The tenant's administrators can read the reason after you resume it.")],
     action: "Suspend tenant",
     danger: true,
-    send: (given) => admin("tenant.suspend", { tenant: id, reason: given.reason }),
+    request: (given) => ["tenant.suspend", { tenant: id, reason: given.reason }],
+    done: () => `Tenant ${id} was suspended. Its locks stay held until their leases expire.`,
+    check: CHECK_STATE,
   });
-  if (done) announce(`Tenant ${id} was suspended`);
-  scope.reload();
-}
 
-export async function resumeTenant(scope, { id }) {
-  const done = await askFor({
+export const resumeTenant = (scope, { id }) =>
+  change(scope, {
     title: `Resume ${id}?`,
     text: h("p", {}, "Its API keys will work again. The audit log shows why it was suspended."),
     action: "Resume tenant",
-    send: () => admin("tenant.resume", { tenant: id }),
+    request: () => ["tenant.resume", { tenant: id }],
+    done: () => `Tenant ${id} was resumed`,
+    check: CHECK_STATE,
   });
-  if (done) announce(`Tenant ${id} was resumed`);
-  scope.reload();
-}
