@@ -111,7 +111,7 @@ class Browser(Chrome):
     def open(self, page: str) -> None:
         """Navigate to a page and wait until it is displayed. ``page`` is the part of the URL after ``#/``."""
         self.execute_script("location.hash = arguments[0]", f"#/{page}")
-        self.one(f'[data-key="page-#/{page}"]')
+        self.one(f'[data-page="#/{page}"] [data-key^="page-"]')
 
     def until(self, condition: Callable[[], T]) -> T:
         """Wait until ``condition`` returns a true value, and return that value.

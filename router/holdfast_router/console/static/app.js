@@ -22,6 +22,7 @@ import { tenants } from "./tenants.js";
 import { trace } from "./trace.js";
 import { traces } from "./traces.js";
 import { usage } from "./usage.js";
+import { address, link } from "./view.js";
 
 /** The pages. Each page has these properties:
  *   id, title  the page's name in the URL, and its heading
@@ -62,18 +63,6 @@ let wake = () => {};
 
 const app = document.getElementById("app");
 
-// URLs have the form #/PAGE?NAME=VALUE. Lock names are in the fragment, so page URLs do not reveal them to servers or
-// logs.
-
-function link(id, params = {}) {
-  return `#/${query(id, params)}`;
-}
-
-function address() {
-  const [id, search] = location.hash.replace(/^#\/?/, "").split(/\?(.*)/s);
-  return { id: RETIRED.get(id) ?? id, params: Object.fromEntries(new URLSearchParams(search)) };
-}
-
 const isAllowed = (page) => (page.about !== "cluster" || me.operator) && (page.allowed?.(me) ?? true);
 
 const headingOf = (page, scope) => page.heading?.(scope) ?? page.title;
@@ -84,7 +73,7 @@ async function open() {
   const { id, params } = address();
   const tenant = me.operator ? (params.tenant ?? "") : me.tenant;
   const isOpen = (one) => isAllowed(one) && (tenant !== "" || (one.about ?? "tenant") !== "tenant");
-  const page = PAGES.find((one) => one.id === id && isOpen(one)) ?? PAGES.find(isOpen);
+  const page = PAGES.find((one) => one.id === (RETIRED.get(id) ?? id) && isOpen(one)) ?? PAGES.find(isOpen);
   const scope = {
     me,
     /** The id of the tenant that the page shows. */
@@ -92,12 +81,14 @@ async function open() {
     /** The tenant id to send in requests. It is empty unless the operator is signed in. */
     asked: me.operator ? tenant : "",
     params,
+    /** The URL at which the page was opened. Sorting and paging do not change it, so the page keeps its elements. */
+    opened: location.hash,
     kept: {},
     activity: null,
-    /** Return the URL of another page for the same tenant. */
-    to: (other, more = {}) => link(other, { tenant: scope.asked, ...more }),
-    /** Return the URL of a tenant's overview page. */
-    about: (other) => link("overview", { tenant: other }),
+    /** Return the URL of another page for the same tenant and time range. */
+    to: (other, more) => link(other, { tenant: scope.asked, range: params.range, since: params.since, until: params.until }, more),
+    /** Return the URL of this view with some parameters changed. */
+    here: (changes) => link(page.id, scope.params, changes),
     reload: () => {
       due = 0;
       isWanted = true;
@@ -109,6 +100,7 @@ async function open() {
   let due = 0;
   /** Whether a reload was requested since the current one began. */
   let isWanted;
+  let isFirst = true;
   let loaded;
   let problem = null;
   document.title = `${h("h1", {}, headingOf(page, scope)).textContent} – Holdfast`;
@@ -133,13 +125,13 @@ async function open() {
       if (error.status !== 429 || due === Infinity) due = 0;
     }
     if (mine !== visit) return;
-    const isFirst = app.dataset.page !== location.hash;
     draw(page, scope, loaded, problem);
     if (isFirst) {
       window.scrollTo(0, 0);
       if (app.dataset.page !== undefined) document.querySelector("h1").focus();
-      app.dataset.page = location.hash;
+      isFirst = false;
     }
+    app.dataset.page = location.hash;
     if (!isWanted) await pause(TICK_MS);
   }
 }
@@ -170,9 +162,9 @@ function draw(page, scope, loaded, problem) {
       "main",
       { id: "main" },
       sectionPages(page, scope),
-      h("h1", { tabindex: -1, "data-key": `title-${location.hash}` }, headingOf(page, scope)),
+      h("h1", { tabindex: -1, "data-key": `title-${scope.opened}` }, headingOf(page, scope)),
       problem && h("p", { class: "problem", role: "alert" }, problem.message),
-      loaded !== undefined && h("div", { "data-key": `page-${location.hash}`, class: problem ? "old" : null }, page.view(scope, loaded)),
+      loaded !== undefined && h("div", { "data-key": `page-${scope.opened}`, class: problem ? "old" : null }, page.view(scope, loaded)),
     ),
   );
 }
@@ -196,7 +188,7 @@ function sectionPages(page, scope) {
 function header(page, scope) {
   const isAboutTenant = scope.tenant !== "" && page.about !== "cluster";
   const cluster = PAGES.filter((one) => isAllowed(one) && !one.hidden && (one.about ?? "tenant") !== "tenant");
-  const clusterTab = (one) => tab(one.title, link(one.id), !isAboutTenant && isAt(page, one) && "page");
+  const clusterTab = (one) => tab(one.title, scope.to(one.id, { tenant: "" }), !isAboutTenant && isAt(page, one) && "page");
   const sectionTab = ([title, pages]) => {
     const first = pages.find(isAllowed);
     return first && tab(title, scope.to(first.id), pages.some((one) => isAt(page, one)) && (pages.length > 1 ? "true" : "page"));

@@ -2,6 +2,7 @@
 
 import { admin } from "./api.js";
 import { absolute, elapsed, field, h, options, own, since, table } from "./dom.js";
+import { rowsOf, searchForm, showMore } from "./view.js";
 
 const PAGE = 100;
 const SINCE = [["", "any time"], ["1", "last hour"], ["24", "last day"], ["168", "last week"]];
@@ -72,38 +73,27 @@ export const audit = {
     const { action = "", target = "", key = "", hours = "" } = scope.params;
     const since_ms = hours ? Date.now() - Number(hours) * 3_600_000 : 0;
     const found = { records: [], cursor: 0 };
-    scope.kept.pages ??= 1;
     // A filtered page may have fewer records than the limit.
     do {
       const asked = { tenant: scope.asked, action, target, key, since_ms, limit: PAGE, cursor: found.cursor };
       const page = await admin("audit.list", asked);
       found.records.push(...page.records);
       found.cursor = page.cursor;
-    } while (found.cursor && found.records.length < PAGE * scope.kept.pages);
+    } while (found.cursor && found.records.length < rowsOf(scope, PAGE, Infinity));
     return found;
   },
   view(scope, { records, cursor }) {
-    const filter = (event) => {
-      event.preventDefault();
-      location.hash = scope.to("audit", Object.fromEntries(new FormData(event.target)));
-    };
-    const more = () => {
-      scope.kept.pages += 1;
-      scope.reload();
-    };
     const { action = "", target = "", key = "", hours = "" } = scope.params;
     return [
-      h(
-        "form",
-        { class: "filters", role: "search", onsubmit: filter },
+      searchForm(scope, [
         field("Target: a lock, session, key or tenant", h("input", { type: "search", name: "target", value: target })),
         field("Action", h("select", { name: "action" }, options(action, ACTIONS.map((one) => [one, one || "all"])))),
         field("Performed by (key id)", h("input", { name: "key", value: key, size: 12 })),
         field("Since", h("select", { name: "hours" }, options(hours, SINCE))),
         h("button", {}, "Search"),
-      ),
+      ]),
       auditTable(records),
-      cursor > 0 && h("button", { type: "button", onclick: more }, "Show more"),
+      cursor > 0 && showMore(scope, rowsOf(scope, PAGE, Infinity) + PAGE),
     ];
   },
 };

@@ -3,11 +3,20 @@
 import { ask, query } from "./api.js";
 import { duration, field, h, hint, number, own } from "./dom.js";
 import { partial } from "./outcomes.js";
-import { sortable } from "./sorting.js";
+import { sortNames, sortable } from "./sorting.js";
+import { orderOf, rowsOf, searchForm, showMore } from "./view.js";
 
 const PAGE = 100;
 const LIMIT_MAX = 1000;
 const ORDER = { by: "age_ms", descending: true };
+
+const limitOf = (scope) => rowsOf(scope, PAGE, LIMIT_MAX);
+
+const columnsOf = (scope) => [
+  ["Address", "short", "address"], ...(scope.tenant ? [] : [["Tenant", null, "tenant"]]), ["Key", null, "key_name"],
+  ["Protocol", null, "protocol"], ["Process", null, "client"], ["Version", "short"], ["Router", "short", "router"],
+  ["Open for", "figure", "age_ms"], ["Messages", "figure", "received"], ["In flight", "figure", "in_flight"],
+];
 
 export const connections = {
   id: "connections",
@@ -15,19 +24,10 @@ export const connections = {
   about: "both",
   every: 4000,
   load(scope) {
-    const { by: sort, descending } = scope.kept.order ?? ORDER;
-    scope.kept.limit ??= PAGE;
-    return ask("GET", query("connections", { tenant: scope.asked, text: scope.params.text, sort, descending, limit: scope.kept.limit }));
+    const { by: sort, descending } = orderOf(scope, sortNames(columnsOf(scope)), ORDER);
+    return ask("GET", query("connections", { tenant: scope.asked, text: scope.params.text?.trim(), sort, descending, limit: limitOf(scope) }));
   },
   view(scope, { connections, total, coverage }) {
-    const submit = (event) => {
-      event.preventDefault();
-      location.hash = scope.to("connections", { text: event.target.elements.text.value.trim() });
-    };
-    const more = () => {
-      scope.kept.limit += PAGE;
-      scope.reload();
-    };
     const rows = connections.map((one) => ({
       key: `${one.router} ${one.address} ${one.protocol} ${one.key}`,
       cells: [
@@ -43,20 +43,15 @@ export const connections = {
         [one.paused && h("span", { class: "warn" }, "paused, "), number(one.in_flight)],
       ],
     }));
-    const columns = [
-      ["Address", "short", "address"], ...(scope.tenant ? [] : [["Tenant", null, "tenant"]]), ["Key", null, "key_name"],
-      ["Protocol", null, "protocol"], ["Process", null, "client"], ["Version", "short"], ["Router", "short", "router"],
-      ["Open for", "figure", "age_ms"], ["Messages", "figure", "received"], ["In flight", "figure", "in_flight"],
-    ];
     const { me, params } = scope;
     const isCut = total > rows.length;
     const input = h("input", { type: "search", name: "text", value: params.text, maxlength: 256, "aria-keyshortcuts": "/" });
     return [
-      h("form", { class: "filters", role: "search", onsubmit: submit }, field("Address, key, process, version or router", input), h("button", {}, "Search")),
+      searchForm(scope, [field(`${scope.tenant ? "Address" : "Tenant, address"}, key, process, version or router`, input), h("button", {}, "Search")]),
       partial(coverage, "The connections"),
-      sortable(scope, "Connections", columns, rows, params.text ? "No connection matches." : "No client is connected.", { order: ORDER, isSorted: true }),
+      sortable(scope, "Connections", columnsOf(scope), rows, params.text ? "No connection matches." : "No client is connected.", { order: ORDER, isSorted: true }),
       isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),
-      isCut && scope.kept.limit < LIMIT_MAX && h("button", { type: "button", onclick: more }, "Show more"),
+      isCut && limitOf(scope) < LIMIT_MAX && showMore(scope, limitOf(scope) + PAGE),
       hint(
         "SDKs, agents and commands have a row for each connection. HTTP and gRPC callers have a row for each key and host, while a " +
           "request is in flight or began in the last minute.",

@@ -46,7 +46,7 @@ export const contention = {
   every: 10_000,
   load: (scope) => loadContended(scope, SHOWN),
   view: (scope, found) => [
-    search(scope, "contention"),
+    search(scope),
     contendedTable(scope, found),
     found.locks && hint("These figures come from a sample of the last minute. “Found busy” counts the acquires that did not wait."),
     periodLink(scope, rangeOf(scope, "24h")),

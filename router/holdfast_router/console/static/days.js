@@ -38,7 +38,7 @@ export async function loadDays(scope) {
 
 /** Return the choice of the number of days, and the link that downloads them. */
 export function dayChoice(scope) {
-  const link = (days) => h("li", {}, h("a", { href: scope.to("usage", { days }), "aria-current": days === lengthOf(scope) && "true" }, `${days} days`));
+  const link = (days) => h("li", {}, h("a", { href: scope.here({ days }), "aria-current": days === lengthOf(scope) && "true" }, `${days} days`));
   const href = `/console/${query("usage.csv", { tenant: scope.asked, since_ms: startOf(scope) })}`;
   return h("div", { class: "toolbar" }, h("ul", { class: "ranges", "aria-label": "Days" }, LENGTHS.map(link)), h("a", { href, download: true }, "Download CSV"));
 }

@@ -10,6 +10,7 @@ import { loadRecords, lossTable, timeoutTable } from "./losses.js";
 import { noHistory, rangeChoice, rangeOf } from "./range.js";
 import { sortable } from "./sorting.js";
 import { loadTraces, searchLimit, traceLinks } from "./traces.js";
+import { rowsOf, showMore } from "./view.js";
 
 const PAST_SHOWN = 10;
 const PAST_SHOWN_MAX = 512;
@@ -96,10 +97,7 @@ function marks(lock) {
 }
 
 function endedHolds(scope, past) {
-  const more = () => {
-    scope.kept.limit = PAST_SHOWN_MAX;
-    scope.reload();
-  };
+  const limit = rowsOf(scope, PAST_SHOWN, PAST_SHOWN_MAX);
   const rows = past.map((one) => ({
     key: String(one.token),
     values: { ...one, ended_ms: -one.ago_ms },
@@ -118,10 +116,10 @@ function endedHolds(scope, past) {
     ["Owner", "aligned"], ...ORIGIN, ["Token", "figure"], ["Ended", "figure", "ended_ms"], ["Waited", "figure", "waited_ms"],
     ["Held", "figure", "held_ms"], ["Mode"], ["Reason"],
   ];
-  const shown = { order: { by: "ended_ms", descending: true }, limit: scope.kept.limit ?? PAST_SHOWN };
+  const shown = { order: { by: "ended_ms", descending: true }, limit };
   return [
     sortable(scope, "History", columns, rows, "No holder of this lock is among the tenant's latest holds.", shown),
-    past.length >= PAST_SHOWN && !scope.kept.limit && h("button", { type: "button", onclick: more }, "Show more"),
+    past.length >= limit && limit < PAST_SHOWN_MAX && showMore(scope, PAST_SHOWN_MAX),
     hint(`This list looks back over at most the tenant's last ${number(PAST_SHOWN_MAX)} holds of each kind (short, medium, long and lost) in this ` +
       "lock's group, whatever their names. For a busy tenant that is only seconds. The lists below reach back two weeks."),
   ];
@@ -140,7 +138,7 @@ function incidents(scope, parts) {
   if (failure) return noHistory(failure.message);
   const older = (found) => found.cursor && h("a", { href: scope.to("losses", { prefix: scope.params.name, ...range.params }) }, "Older ones →");
   return [
-    rangeChoice(scope, "lock", range),
+    rangeChoice(scope, range),
     h("h3", {}, `Slowest traces ${range.within}`),
     traceLinks(scope, traces.slice(0, RECORDS_SHOWN)),
     more && searchLimit(),
@@ -164,7 +162,7 @@ export const lock = {
     const { name = "" } = scope.params;
     const tenant = scope.asked;
     // Sorting needs all holds.
-    const limit = scope.kept.limit || scope.kept.order ? PAST_SHOWN_MAX : PAST_SHOWN;
+    const limit = scope.params.sort ? PAST_SHOWN_MAX : rowsOf(scope, PAST_SHOWN, PAST_SHOWN_MAX);
     const [found, recorded] = await Promise.all([
       admin("lock.history", { tenant, name, limit }),
       cached(scope.kept, "incidents", RECORDS_EVERY_MS, () => loadIncidents(scope, name)),

@@ -1,7 +1,9 @@
 // The Locks page, and the table cells that other pages share with it.
 
 import { admin } from "./api.js";
-import { duration, elapsed, field, h, number, own, processText, table } from "./dom.js";
+import { duration, elapsed, field, h, number, own, processText } from "./dom.js";
+import { sortNames, sortable } from "./sorting.js";
+import { cursorOf, orderOf, pager, searchForm } from "./view.js";
 
 const PAGE = 100;
 const EVERY_MS = 5000;
@@ -33,67 +35,31 @@ export function holder(lock, { brief = true } = {}) {
 
 export const nameOf = (scope, lock, params) => h("a", { href: scope.to("lock", { name: lock.name, ...params }) }, own(lock.name));
 
-export function search(scope, id, kept = {}) {
-  const submit = (event) => {
-    event.preventDefault();
-    location.hash = scope.to(id, { prefix: event.target.elements.prefix.value, ...kept });
-  };
-  const prefix = scope.params.prefix ?? scope.me.prefix;
-  return h(
-    "form",
-    { class: "filters", role: "search", onsubmit: submit },
-    field("Name prefix", h("input", { type: "search", name: "prefix", value: prefix, "aria-keyshortcuts": "/" })),
-    h("button", {}, "Search"),
-  );
-}
-
 export const prefixOf = (scope) => scope.params.prefix ?? scope.me.prefix;
 
-/** Return the cursor of the page that is shown. The cursors of the earlier pages are kept for going back. */
-export const cursorOf = (scope) => scope.kept.cursors?.at(-1) ?? "";
-
-/** Return the buttons that turn the pages of a sorted list. `next` is the cursor of the next page, if there is one. */
-export function pager(scope, next) {
-  const { cursors = [] } = scope.kept;
-  const button = (text, to, enabled) => {
-    const onclick = () => {
-      scope.kept.cursors = to;
-      scope.reload();
-    };
-    return h("button", { type: "button", "data-key": text, disabled: !enabled, onclick }, text);
-  };
-  return (
-    Boolean(next || cursors.length) &&
-    h(
-      "div",
-      { class: "toolbar", "data-key": "pager" },
-      h("p", { class: "lead" }, `Page ${number(cursors.length + 1)}`),
-      button("Previous", cursors.slice(0, -1), cursors.length),
-      button("Next", [...cursors, next], next),
-    )
-  );
-}
+export const search = (scope) =>
+  searchForm(scope, [
+    field("Name prefix", h("input", { type: "search", name: "prefix", value: prefixOf(scope), "aria-keyshortcuts": "/" })),
+    h("button", {}, "Search"),
+  ]);
 
 /** Return a warning if some groups are missing from a sorted list. */
 export const incomplete = (groups) =>
   groups.length > 0 &&
   h("p", { class: "note warn" }, `This list is partial: group ${groups.join(", ")} could not be read completely.`);
 
-const orderOf = (scope) => (scope.params.order === "age" ? "age" : "name");
-
-/** Return a column title that sorts the list. */
-function sorting(scope, title, order) {
-  const isChosen = orderOf(scope) === order;
-  const href = scope.to("locks", { prefix: prefixOf(scope), order });
-  return h("a", { href, class: `by-${order}`, "aria-current": isChosen && "true", "data-title": title }, title);
-}
+const COLUMNS = [
+  ["Name", "wide", "name"], ["Owner"], ["Process, key and address"], ["Held for", "figure", "age"], ["Waiting", "figure"], ["Used as"],
+];
+const BY_NAME = { by: "name" };
+const sortedBy = (scope) => orderOf(scope, sortNames(COLUMNS), BY_NAME).by;
 
 export const locks = {
   id: "locks",
   title: "Locks",
   every: EVERY_MS,
   load: (scope) =>
-    admin("lock.list", { tenant: scope.asked, prefix: prefixOf(scope), limit: PAGE, order: orderOf(scope), cursor: cursorOf(scope) }),
+    admin("lock.list", { tenant: scope.asked, prefix: prefixOf(scope), limit: PAGE, order: sortedBy(scope), cursor: cursorOf(scope) }),
   view(scope, { locks, cursor, incomplete_groups }) {
     const rows = locks.map((lock) => ({
       key: lock.name,
@@ -106,18 +72,14 @@ export const locks = {
         [...(lock.holders.some((one) => one.tree) ? ["tree"] : []), ...lock.marks.map(({ kind }) => (kind === "window" ? "job" : kind))].join(", "),
       ],
     }));
-    const columns = [
-      [sorting(scope, "Name", "name"), "wide sorts"], ["Owner"], ["Process, key and address"], [sorting(scope, "Held for", "age"), "figure sorts"],
-      ["Waiting", "figure"], ["Used as"],
-    ];
     let empty = "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
     if (prefixOf(scope)) empty = "No locks with this prefix are in use.";
-    if (orderOf(scope) === "age") empty = "No such locks are held.";
+    if (sortedBy(scope) === "age") empty = "No such locks are held.";
     if (cursorOf(scope)) empty = "There are no further locks.";
     return [
-      search(scope, "locks", scope.params.order ? { order: orderOf(scope) } : {}),
+      search(scope),
       incomplete(incomplete_groups),
-      table("Locks in use", columns, rows, empty),
+      sortable(scope, "Locks in use", COLUMNS, rows, empty, { order: BY_NAME, isSorted: true, isOneWay: true }),
       pager(scope, cursor),
     ];
   },

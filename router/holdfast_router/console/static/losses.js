@@ -4,6 +4,7 @@ import { ask, orNote, query } from "./api.js";
 import { absolute, counted, elapsed, h, hint, own, panel, since, table } from "./dom.js";
 import { prefixOf, search } from "./locks.js";
 import { gapNotice, noHistory, rangeChoice, rangeOf } from "./range.js";
+import { rowsOf, showMore } from "./view.js";
 
 const SHOWN = 20;
 const SHOWN_MAX = 1000;
@@ -69,13 +70,9 @@ export const dropped = (found) =>
   found.dropped > 0 && hint(`${counted(found.dropped, "more was", "more were")} only counted, because there were too many at once.`);
 
 function list(scope, title, kind, found, content) {
-  const limit = scope.kept[kind] ?? SHOWN;
-  const more = () => {
-    scope.kept[kind] = Math.min(5 * limit, SHOWN_MAX);
-    scope.reload();
-  };
+  const limit = rowsOf(scope, SHOWN, SHOWN_MAX, kind);
   const rest = limit < SHOWN_MAX && found.records.length === limit
-    ? h("button", { type: "button", onclick: more }, "Show more")
+    ? showMore(scope, 5 * limit, kind)
     : hint("There are older ones. Choose a shorter range or a longer prefix.");
   return panel(title, content, found.cursor && rest, dropped(found));
 }
@@ -86,12 +83,12 @@ export const losses = {
   about: "both",
   every: 10_000,
   load(scope) {
-    const load = (kind) => loadRecords(scope, kind, rangeOf(scope, "24h"), { prefix: prefixOf(scope), limit: scope.kept[kind] ?? SHOWN });
+    const load = (kind) => loadRecords(scope, kind, rangeOf(scope, "24h"), { prefix: prefixOf(scope), limit: rowsOf(scope, SHOWN, SHOWN_MAX, kind) });
     return Promise.all(["losses", "timeouts"].map(load));
   },
   view(scope, [lost, timeouts]) {
     const [range, failure] = [rangeOf(scope, "24h"), lost.note ?? timeouts.note];
-    const controls = [search(scope, "losses", range.params), rangeChoice(scope, "losses", range)];
+    const controls = [search(scope), rangeChoice(scope, range)];
     if (failure) return [controls, noHistory(failure.message)];
     return [
       controls,

@@ -17,7 +17,7 @@ function past(scope) {
   if (!chart) return periodLink(scope, rangeOf(scope, "24h"));
   const panels = [contendedPanel(scope, chart.contended.slice(0, CONTENDED_SHOWN), range), chart.total && latencyPanel(chart.total, range)];
   return [
-    rangeChoice(scope, "overview", range),
+    rangeChoice(scope, range),
     chartNotice(chart),
     !chart.note && [activityCharts(scope, range), h("div", { class: "panels", "data-key": "range-panels" }, panels), periodLink(scope, range)],
   ];

@@ -52,11 +52,11 @@ export const period = {
   view(scope, parts) {
     const [[stats, lost, timeouts, { traces, more }], range] = [parts, rangeOf(scope)];
     const failure = failureOf(parts);
-    if (failure) return [rangeChoice(scope, "period", range), noHistory(failure.message)];
+    if (failure) return [rangeChoice(scope, range), noHistory(failure.message)];
     const link = (text, id) => h("a", { href: scope.to(id, range.params) }, text);
     const panels = [contendedPanel(scope, stats.contended.slice(0, SHOWN), range), stats.total && latencyPanel(stats.total, range)];
     return [
-      rangeChoice(scope, "period", range),
+      rangeChoice(scope, range),
       gapNotice(stats.gaps),
       stats.total && [totals(stats.total), link("Charts of this period →", "overview")],
       h("div", { class: "panels", "data-key": "panels" }, panels),

@@ -45,7 +45,7 @@ export const quotas = {
         h("p", { class: "lead" }, `Plan ${tenant.plan}, weight ${tenant.weight}.`, !mayEdit && " Only the cluster's operator can change quotas."),
         mayEdit && h("button", { type: "button", onclick: () => editQuotas(scope, tenant) }, "Edit quotas …"),
       ),
-      chart && [rangeChoice(scope, "quotas", range), chartNotice(chart)],
+      chart && [rangeChoice(scope, range), chartNotice(chart)],
       quotaTable(scope.activity, range),
       hint("The rate is also charged for lists, notifications and large reads, so its use can exceed the number of your operations. " +
         "Offers of work, records of jobs' runs and fencing gates count as held locks here. A session counts once, however many groups it uses. " +

@@ -43,10 +43,9 @@ export function chartRange(scope) {
   return id ? { range: id } : bounds;
 }
 
-/** Return the controls that select the range of page `id`. They keep the page's other parameters. */
-export function rangeChoice(scope, id, range) {
-  const to = (params) => scope.to(id, { ...scope.params, range: undefined, since: undefined, until: undefined, ...params });
-  const link = (text, params, isCurrent) => h("li", {}, h("a", { href: to(params), "aria-current": isCurrent && "true" }, text));
+/** Return the controls that select the range of the page. They keep the page's other parameters. */
+export function rangeChoice(scope, range) {
+  const link = (text, params, isCurrent) => h("li", {}, h("a", { href: scope.here(params), "aria-current": isCurrent && "true" }, text));
   const presets = Object.entries(RANGES).map(([one, [name]]) => link(`Last ${name}`, { range: one }, one === range.id));
   const zoneName = zone.formatToParts(range.until_ms).find((part) => part.type === "timeZoneName").value;
   return h(
@@ -54,7 +53,7 @@ export function rangeChoice(scope, id, range) {
     { class: "toolbar range", "data-key": "range" },
     h("ul", { class: "ranges", "aria-label": "Time range" }, presets),
     h("ul", { class: "ranges", "aria-label": "Move the time range" }, moves(range).map((move) => link(...move))),
-    h("details", {}, h("summary", {}, range.id ? "Other range" : range.name), rangeForm(range, to)),
+    h("details", {}, h("summary", {}, range.id ? "Other range" : range.name), rangeForm(scope, range)),
     h("small", {}, `Times are in ${zoneName}`),
   );
 }
@@ -70,7 +69,7 @@ function moves({ id, since_ms, until_ms }) {
   return id ? [earlier] : [earlier, ["Zoom out", ending(until_ms + length, 3 * length)], ["Later →", ending(until_ms + length, length)]];
 }
 
-function rangeForm({ id, since_ms, until_ms }, to) {
+function rangeForm(scope, { id, since_ms, until_ms }) {
   // Whole minutes keep the fields of a range that ends now from changing while the user edits them.
   const steady = (ms) => (id ? ms - (ms % MINUTE) : ms);
   const local = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, 19);
@@ -80,7 +79,7 @@ function rangeForm({ id, since_ms, until_ms }, to) {
     const { since, until } = event.target.elements;
     const [from, end] = [since, until].map(({ value }) => Date.parse(value));
     until.setCustomValidity(from < end ? "" : "The end must be after the start.");
-    if (event.target.reportValidity()) location.hash = to(between(from, end));
+    if (event.target.reportValidity()) location.hash = scope.here(between(from, end));
   };
   const fields = [field("From", input("since", since_ms)), field("Until", input("until", until_ms))];
   return h("form", { class: "filters", novalidate: true, onsubmit: submit }, fields, h("input", { type: "submit", value: "Show" }));

@@ -3,7 +3,8 @@
 import { atTheLatest, change, reason, withoutWaiting } from "./actions.js";
 import { admin } from "./api.js";
 import { ACTIONS, duration, h, number, own, processText, table } from "./dom.js";
-import { cursorOf, incomplete, pager } from "./locks.js";
+import { incomplete } from "./locks.js";
+import { cursorOf, pager } from "./view.js";
 
 const PAGE = 100;
 const ENDED = "Ended, and no longer counted. It keeps its locks until its program stops or its lease expires.";

@@ -1,6 +1,7 @@
 // Tables that the user can sort by pressing a column title.
 
 import { announce, h, table } from "./dom.js";
+import { orderOf, sortBy } from "./view.js";
 
 const collator = new Intl.Collator("en", { numeric: true });
 const compare = (one, other) => (typeof one === "string" ? collator.compare(one, other) : one - other);
@@ -12,21 +13,23 @@ function ordered(rows, { by, descending }) {
   return [...known, ...rows.filter((row) => row.values[by] === undefined)];
 }
 
+/** Return the names of the columns that can be sorted. */
+export const sortNames = (columns) => columns.map(([, , by]) => by).filter(Boolean);
+
 /** Return a table like `table`. A column [title, class, name] can be sorted, and each row then has `values` by name.
- * `order` is the initial {by, descending}. The user's choice is stored in scope.kept.order, and the page is reloaded. With
- * `isSorted`, the page's `load` has already put the rows in that order. Only the rows from `start` to `limit` are shown. */
-export function sortable(scope, caption, columns, rows, empty, { order, isSorted = false, start = 0, limit = Infinity }) {
-  const now = scope.kept.order ?? order;
+ * `order` is the {by, descending} that applies unless the URL has another. With `isSorted`, the page's `load` has already
+ * put the rows in order. With `isOneWay`, a column cannot be reversed. Only the rows from `start` to `limit` are shown. */
+export function sortable(scope, caption, columns, rows, empty, { order, isSorted = false, isOneWay = false, start = 0, limit = Infinity }) {
+  const now = orderOf(scope, sortNames(columns), order);
   const found = table(caption, columns, (isSorted ? rows : ordered(rows, now)).slice(start, limit), empty);
   found.querySelectorAll("thead th").forEach((cell, at) => {
     const [title, kind, by] = columns[at];
     if (!by) return;
     const choose = () => {
       // The largest figures are the most interesting ones.
-      const descending = by === now.by ? !now.descending : Boolean(kind?.startsWith("figure"));
-      Object.assign(scope.kept, { order: { by, descending }, cursors: [] });
+      const descending = by === now.by && !isOneWay ? !now.descending : Boolean(kind?.startsWith("figure"));
+      sortBy(scope, { by, descending });
       announce(`Sorted by ${title}, ${descending ? "descending" : "ascending"}`);
-      scope.reload();
     };
     cell.classList.add("sorts");
     if (by === now.by) cell.setAttribute("aria-sort", now.descending ? "descending" : "ascending");

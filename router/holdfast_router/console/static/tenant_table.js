@@ -1,20 +1,20 @@
 // Tables with a row for each tenant, which are sorted over all tenants and shown in pages.
 
-import { cursorOf, pager } from "./locks.js";
 import { sortable } from "./sorting.js";
+import { cursorOf, pager } from "./view.js";
 
 const PAGE = 100;
 const BY_ID = { by: "id", descending: false };
 
 /** The cursors of these tables are row numbers. */
-const startOf = (scope) => Number(cursorOf(scope));
+const startOf = (scope) => parseInt(cursorOf(scope), 10) || 0;
 
 /** Return the tenants up to and beyond the current page. `read` fetches the tenants after a cursor, in order of id, so any
  * other order needs all of them. */
 export async function loadTenants(scope, read) {
-  const { by, descending } = scope.kept.order ?? BY_ID;
+  const { sort = BY_ID.by } = scope.params;
   // One further row shows that there is a next page. The operator may be in the list, but has no row.
-  const needed = by === "id" && !descending ? startOf(scope) + PAGE + 1 : Infinity;
+  const needed = sort === BY_ID.by ? startOf(scope) + PAGE + 1 : Infinity;
   const [parts, tenants] = [[], []];
   do {
     parts.push(await read(parts.at(-1)?.cursor ?? ""));

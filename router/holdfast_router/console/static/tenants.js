@@ -7,6 +7,7 @@ import { rangeChoice } from "./range.js";
 import { createTenant, editQuotas, resumeTenant, suspendTenant } from "./tenant_forms.js";
 import { loadTenants, tenantTable } from "./tenant_table.js";
 import { NO_COUNTS, loadTotals, tenantsRange, totalsChart } from "./totals.js";
+import { searchForm } from "./view.js";
 
 function actions(scope, tenant) {
   const button = (text, label, work) =>
@@ -26,15 +27,12 @@ export const tenants = {
     return { ...found, totals };
   },
   view(scope, found) {
-    const open = (event) => {
-      event.preventDefault();
-      location.hash = scope.about(event.target.elements.tenant.value);
-    };
     const mayEdit = scope.me.role === "admin";
     const amount = (value, limit, counted = value) => (value === undefined ? "–" : [number(value), bar(counted, limit)]);
     const hasPools = found.tenants.some(({ tenant }) => tenant.pool);
     const hasRates = found.parts.every((part) => part.has_rates);
     const [range, { sums }] = [tenantsRange(scope), found.totals];
+    const overviewOf = (tenant) => scope.to("overview", { tenant, ...range.params });
     const hasSums = Object.keys(sums?.steps ?? {}).length > 0;
     const failures = (count, isKnown = hasRates) => (isKnown ? h("span", { class: count ? "bad" : null }, number(count)) : "–");
     const reasons = (amounts) => refusals(amounts).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome)));
@@ -50,7 +48,7 @@ export const tenants = {
           key: tenant.id,
           values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted: rate, refused, timeouts, held, waiting, sessions, ...past },
           cells: [
-            [h("a", { href: scope.to("overview", { tenant: tenant.id, ...range.params }) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
+            [h("a", { href: overviewOf(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
             tenant.display !== tenant.id && own(tenant.display),
             ...(hasPools ? [tenant.pool] : []),
             tenant.plan,
@@ -75,14 +73,12 @@ export const tenants = {
       ["Sessions", "figure", "sessions"], ACTIONS,
     ];
     return [
-      h(
-        "form",
-        { class: "filters", role: "search", onsubmit: open },
+      searchForm(scope, [
         field("Open tenant", h("input", { type: "search", name: "tenant", required: true, "aria-keyshortcuts": "/" })),
         h("button", {}, "Open"),
         mayEdit && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
-      ),
-      rangeChoice(scope, "tenants", range),
+      ], ({ tenant }) => overviewOf(tenant.trim())),
+      rangeChoice(scope, range),
       totalsChart(scope, found.totals),
       partial(found.parts.find((part) => part.coverage.missing)?.coverage, "The rates"),
       tenantTable(scope, "Tenants", columns, rows),

@@ -69,7 +69,7 @@ export function totalsChart(scope, { sums, note }) {
     line("refusals", "warn", ([, refusals]) => summed(refusals).refused),
     line("lost locks", "bad", ([, , losses]) => losses),
   ];
-  const narrow = (since_ms, until_ms) => scope.to("tenants", between(since_ms, until_ms));
+  const narrow = (since_ms, until_ms) => scope.here(between(since_ms, until_ms));
   const axis = {
     name: range.name, since_ms: start_ms, step_ms, isKnown: all.map(Boolean), gaps, ticks: clockTicks, text: periodText, open: narrow, zoom: narrow,
   };

@@ -5,6 +5,7 @@ import { absolute, bar, elapsed, field, h, hint, options, own, table } from "./d
 import { partial } from "./outcomes.js";
 import { rangeChoice, rangeOf } from "./range.js";
 import { sortable } from "./sorting.js";
+import { orderOf, searchForm } from "./view.js";
 
 const FRONTS = { sdk: "SDK", http: "HTTP", grpc: "gRPC", resp: "Redis" };
 const ONLY = [["", "all requests"], ["waited", "waited or timed out"], ["failed", "were rejected"]];
@@ -33,17 +34,11 @@ export async function loadTraces(scope, range, fields) {
 }
 
 export function search(scope) {
-  const { id = "", lock, only = "", range, since, until } = scope.params;
-  const submit = (event) => {
-    event.preventDefault();
-    const { id, ...filters } = Object.fromEntries(new FormData(event.target));
-    location.hash = id.trim() ? scope.to("trace", { id: id.trim() }) : scope.to("traces", { ...filters, range, since, until });
-  };
+  const { id = "", lock, only = "", sort } = scope.params;
+  const urlOf = ({ id, ...filters }) => (id.trim() ? scope.to("trace", { id: id.trim() }) : scope.to("traces", { ...filters, sort }));
   const input = (name, properties) => h("input", { name, value: scope.params[name], ...properties });
   const took = { type: "number", min: 0, step: "any" };
-  return h(
-    "form",
-    { class: "filters", role: "search", onsubmit: submit },
+  return searchForm(scope, [
     field("Trace id or X-Request-Id", h("input", { type: "search", name: "id", value: id, "aria-keyshortcuts": "/" })),
     // The page of a lock links to the traces of exactly its name.
     lock ? field("Or exact lock name", input("lock")) : field("Or name prefix", input("prefix")),
@@ -51,7 +46,7 @@ export function search(scope) {
     h("div", { class: "filters" }, field("Took at least, ms", input("min_ms", took)), field("At most, ms", input("max_ms", took))),
     h("button", {}, "Search"),
     h("button", { type: "button", onclick: scope.reload }, "Refresh"),
-  );
+  ], urlOf);
 }
 
 /** Return the caption, columns, rows and empty text of a table of traces. */
@@ -101,12 +96,12 @@ export const traces = {
   isPending: (found) => !found.traces.length,
   load(scope) {
     const { lock, prefix, only, min_ms, max_ms } = scope.params;
-    const { by, descending } = scope.kept.order ?? NEWEST;
+    const { by, descending } = orderOf(scope, Object.keys(ORDERS), NEWEST);
     return loadTraces(scope, rangeOf(scope, "24h"), { lock, prefix, only, min_ms, max_ms, order: ORDERS[by][Number(descending)] });
   },
   view: (scope, found) => [
     search(scope),
-    rangeChoice(scope, "traces", rangeOf(scope, "24h")),
+    rangeChoice(scope, rangeOf(scope, "24h")),
     hint(found.note),
     partial(found.coverage, "The traces"),
     sortable(scope, ...contents(scope, found.traces), { order: NEWEST, isSorted: true }),
