@@ -132,6 +132,12 @@ class TenantActivity(Struct, frozen=True):
     """Whether ``recent`` is known. It comes from the history."""
     rate_quota: float | None = None
     """The use of the quota ``rate``, in which unlike in ``recent`` each operation counts with its cost."""
+    down_groups: list[int] = []
+    """The tenant's groups that have no leader or do not respond."""
+    is_cut_off: bool = False
+    """Whether this router has lost the meta group, and therefore admits no new work."""
+    uptime_ms: int = 0
+    """The time since this router started. It has no earlier records of deadlocks."""
 
 
 class TenantUse(Struct, frozen=True):
@@ -165,7 +171,10 @@ class Console:
         callers: Callable[[], Iterable[ClientConnection]],
         recipes: RecipeReader,
         incidents: IncidentReader,
+        unserved: Callable[[], list[int]],
     ) -> None:
+        self._unserved = unserved
+        self._started_s = monotonic()
         self._recipes = recipes
         self._sign_in = SignIn(secret, directory.authenticate, directory.principal)
         self._operations = operations
@@ -238,7 +247,7 @@ class Console:
         info = tenant_info(tenant, self._directory.expiries.of)
         scope = replace(scope_of(self._directory, caller.principal, query.tenant, allow_all=True), tenant=tenant)
         if not scope.sees_totals:
-            return json_of(TenantActivity(info))
+            return self._with_service_state(TenantActivity(info))
         coverage = self._routers.history_coverage(caller.tenant == OPERATOR)
         chart = await self._chart(scope, query, coverage)
         usage, rates = await asyncio.gather(
@@ -246,7 +255,20 @@ class Console:
         )
         used, held_quota = usage.get(tenant.number, (None, None))
         recent, charged = rates[0] if rates else UNKNOWN_RATES
-        return json_of(TenantActivity(info, used, recent, chart, coverage, held_quota, bool(rates), charged))
+        activity = TenantActivity(info, used, recent, chart, coverage, held_quota, bool(rates), charged)
+        return self._with_service_state(activity)
+
+    def _with_service_state(self, activity: TenantActivity) -> ASGIApp:
+        """Respond with the activity and what this router knows without a query, which may fail during an outage."""
+        groups = self._directory.pool_of(activity.tenant.number).groups
+        return json_of(
+            msgspec.structs.replace(
+                activity,
+                down_groups=[group for group in self._unserved() if group in groups],
+                is_cut_off=not self._directory.is_fresh,
+                uptime_ms=int(1000 * (monotonic() - self._started_s)),
+            )
+        )
 
     async def _chart(self, scope: Scope, query: _RangeQuery, coverage: Coverage) -> Chart | None:
         if not (query.range or query.since_ms or query.until_ms):

@@ -7,7 +7,7 @@ import { cluster } from "./cluster.js";
 import { connections } from "./connections.js";
 import { deadlocks } from "./deadlocks.js";
 import { contention } from "./contention.js";
-import { about, announce, bar, field, h, number, options, show } from "./dom.js";
+import { about, absolute, announce, bar, duration, field, h, number, options, show } from "./dom.js";
 import { keys } from "./keys.js";
 import { lock } from "./lock.js";
 import { locks } from "./locks.js";
@@ -15,6 +15,7 @@ import { losses } from "./losses.js";
 import { partial, rateUse, summed } from "./outcomes.js";
 import { overview } from "./overview.js";
 import { period } from "./period.js";
+import { conditions, findings } from "./problems.js";
 import { quotas } from "./quotas.js";
 import { jobs, queues } from "./recipes.js";
 import { sessions } from "./sessions.js";
@@ -53,6 +54,8 @@ const SECTIONS = [
 const RETIRED = new Map([["elections", "locks"]]);
 
 const TICK_MS = 2000;
+/** The time without a completed refresh after which a page is shown as out of date. */
+const STALE_MS = 4500;
 const PENDING_MS = 30_000;
 const SLOWEST_MS = 60_000;
 
@@ -85,6 +88,10 @@ async function open() {
     opened: location.hash,
     kept: {},
     activity: null,
+    /** Whether the latest refresh has failed or is late, so that the page shows the past. */
+    isStale: false,
+    /** The time at which the page's data arrived. */
+    loadedAt: 0,
     /** Return the URL of another page for the same tenant and time range. */
     to: (other, more) => link(other, { tenant: scope.asked, range: params.range, since: params.since, until: params.until }, more),
     /** Return the URL of this view with some parameters changed. */
@@ -103,19 +110,31 @@ async function open() {
   let isFirst = true;
   let loaded;
   let problem = null;
+  // Until the first refresh, the screen shows the previous page, which is up to a tick old.
+  let refreshedAt = Date.now() - TICK_MS;
+  let lateTimer;
+  const drawLate = () => {
+    if (mine !== visit) return;
+    scope.isStale = true;
+    draw(page, scope, loaded, problem);
+    lateTimer = setTimeout(drawLate, 1000);
+  };
   document.title = `${h("h1", {}, headingOf(page, scope)).textContent} – Holdfast`;
   while (mine === visit) {
     isWanted = false;
+    lateTimer = setTimeout(drawLate, refreshedAt + STALE_MS - Date.now());
     try {
       const isDue = Date.now() >= due;
       if (isAboutTenant) scope.activity = await loadActivity(scope, isDue && page.range?.(scope));
+      else if (!isDue) await ask("GET", "session"); // A page with a long interval must also notice a silent router.
       if (isDue) {
         due = Date.now() + (page.every ?? TICK_MS);
         loaded = (await page.load?.(scope)) ?? null;
+        [scope.loadedAt, problem] = [Date.now(), null];
         if (loaded?.requests > 2 && !isWanted) due = Date.now() + Math.min(page.every * loaded.requests, SLOWEST_MS);
         if (Date.now() < pendingUntil && page.isPending?.(loaded)) due = 0;
       }
-      problem = null;
+      refreshedAt = Date.now();
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
       if (mine !== visit) return;
@@ -124,7 +143,9 @@ async function open() {
       // Retry on the next tick, except that a throttled page keeps its normal refresh interval.
       if (error.status !== 429 || due === Infinity) due = 0;
     }
+    clearTimeout(lateTimer);
     if (mine !== visit) return;
+    scope.isStale = problem !== null;
     draw(page, scope, loaded, problem);
     if (isFirst) {
       window.scrollTo(0, 0);
@@ -164,9 +185,17 @@ function draw(page, scope, loaded, problem) {
       sectionPages(page, scope),
       h("h1", { tabindex: -1, "data-key": `title-${scope.opened}` }, headingOf(page, scope)),
       problem && h("p", { class: "problem", role: "alert" }, problem.message),
-      loaded !== undefined && h("div", { "data-key": `page-${scope.opened}`, class: problem ? "old" : null }, page.view(scope, loaded)),
+      scope.isStale && staleNotice(scope, problem),
+      // The Overview has these in its own list.
+      scope.activity && !(page === overview && loaded) && findings(conditions(scope)),
+      loaded !== undefined && h("div", { "data-key": `page-${scope.opened}`, class: scope.isStale && "old" }, page.view(scope, loaded)),
     ),
   );
+}
+
+function staleNotice({ loadedAt }, problem) {
+  const age = loadedAt > 0 && [h("strong", {}, "Out of date."), ` This page was last read ${duration(Date.now() - loadedAt)} ago, at ${absolute(loadedAt)}. `];
+  return (age || !problem) && h("p", { class: "note warn stale", "data-key": "stale" }, age, !problem && "Waiting for the service to respond.");
 }
 
 function skip(event) {
@@ -231,7 +260,7 @@ function summary(scope) {
     figure("Waiting", waiting, tenant.quotas.waiters),
     figure("Sessions", sessions, tenant.quotas.sessions),
   ];
-  return h("section", { "aria-label": "Now" }, h("dl", { class: "summary" }, figures), partial(coverage, "The rates"));
+  return h("section", { "aria-label": "Now", class: scope.isStale && "old" }, h("dl", { class: "summary" }, figures), partial(coverage, "The rates"));
 }
 
 function themes() {
