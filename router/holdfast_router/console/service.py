@@ -60,7 +60,9 @@ RECIPES_PER_PAGE: Final = 200
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
 
-_PLAN_AMOUNTS: Final = {name: {"weight": plan.weight, "quotas": plan.quotas} for name, plan in PLANS.items()}
+_PLAN_AMOUNTS: Final = {
+    name: {"weight": plan.weight, "quotas": msgspec.structs.asdict(plan.quotas)} for name, plan in PLANS.items()
+}
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _PROXY_HEADERS: Final = (b"forwarded", b"x-forwarded-for", b"x-forwarded-proto", b"x-forwarded-prefix")
 _SECURITY_HEADERS: Final = {

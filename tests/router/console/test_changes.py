@@ -1,0 +1,246 @@
+"""A change hits only what its dialog names, and the dialog reports what really happened."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import pytest
+from selenium.webdriver import ActionChains, Keys
+
+from .browser import needs_browser
+
+pytestmark = [needs_browser, pytest.mark.long]
+
+_INTERCEPT = """
+    const [type, losesResponse] = arguments;
+    const real = (window.realFetch = fetch);
+    window.proceed = null;
+    window.fetch = async (url, how) => {
+        if (!how.body?.includes(type)) return real(url, how);
+        if (losesResponse) return real(url, how).then(() => Promise.reject(new TypeError("Failed to fetch")));
+        await new Promise((resolve) => (window.proceed = resolve));
+        return real(url, how);
+    }"""
+
+
+@contextmanager
+def losing_responses(browser, kind):
+    browser.execute_script(_INTERCEPT, kind, True)
+    try:
+        yield
+    finally:
+        browser.execute_script("window.fetch = realFetch")
+
+
+@contextmanager
+def delayed(browser, kind):
+    """Confirm the open dialog, and hold its request back until the block ends."""
+    browser.execute_script(_INTERCEPT, kind, False)
+    try:
+        confirm(browser)
+        browser.until(lambda: browser.execute_script("return proceed !== null"))
+        yield
+    finally:
+        browser.execute_script("window.fetch = realFetch; proceed?.()")
+
+
+def confirm(browser):
+    browser.one("dialog fieldset:enabled .primary").click()
+
+
+def click(browser, label):
+    browser.until(lambda: browser.one(f'[aria-label="{label}"]').click() or True)
+
+
+def field(browser, name):
+    return browser.one(f"dialog [name={name}]")
+
+
+def type_keys(browser, *keys):
+    ActionChains(browser).send_keys(*keys).perform()
+
+
+def holders(served, name):
+    return {one["token"]: one["leaving"] for one in served.admin("lock.show", tenant="shop", name=name)["holders"]}
+
+
+def keys(served, tenant):
+    return served.admin("tenant.show", tenant=tenant)["keys"]
+
+
+def open_break(served, browser, name, readers):
+    grants = [served.acquire(name, mode="shared", metadata=f"reader {at}") for at in range(readers)]
+    browser.sign_in(served.shop)
+    browser.open(f"lock?name={name}")
+    browser.press("Break lock")
+    field(browser, "reason").send_keys("hung")
+    return grants
+
+
+def replace_with_writer(served, name):
+    served.admin("lock.break", tenant="shop", name=name, now=True)
+    return served.acquire(name)["token"]
+
+
+def test_break_is_refused_if_its_holders_have_changed(served, browser):
+    grants = open_break(served, browser, "changed", 2)
+    for at, (text, grant) in enumerate(zip(sorted(browser.texts("dialog li")), grants, strict=True)):
+        assert f"reader {at} token {grant['token']}" in text
+    assert browser.violations() == []
+    writer = replace_with_writer(served, "changed")
+    confirm(browser)
+    browser.one("dialog [role=alert]", "The holders have changed")
+    assert holders(served, "changed") == {writer: ""}
+
+
+def test_break_spares_a_holder_that_arrives_after_its_check(served, browser):
+    open_break(served, browser, "raced", 2)
+    with delayed(browser, "lock.break"):
+        writer = replace_with_writer(served, "raced")
+    browser.one("dialog [role=alert]", "Refused")
+    assert holders(served, "raced") == {writer: ""}
+
+
+def test_break_of_many_holders_says_when_the_lock_passes_on_and_can_be_hastened(served, browser):
+    grants = open_break(served, browser, "crowded", 30)
+    with delayed(browser, "lock.break"):
+        late = served.acquire("crowded", mode="shared")["token"]
+    browser.one("#news.result", "in 9 min")
+    assert holders(served, "crowded") == {grant["token"]: "forced" for grant in grants} | {late: ""}
+    served.admin("lock.break", tenant="shop", name="crowded", token=late)
+    browser.one("main .note", "The lock passes on")
+    browser.press("Break lock")
+    field(browser, "now").click()
+    field(browser, "reason").send_keys("gone", Keys.ENTER)
+    browser.one("main .empty", "This lock is not held")
+    assert holders(served, "crowded") == {}
+
+
+def test_ended_session_is_marked_and_can_be_freed_without_waiting(served, browser):
+    session = served.post("/v1/sessions", served.shop, ttl_ms=600_000, metadata="hung")
+    served.post("/v1/acquire", served.shop, name="of-hung", session=session["session"])
+    browser.sign_in(served.shop)
+    browser.open(f"sessions?id={session['id']}")
+    click(browser, f"End session {session['id']}")
+    field(browser, "reason").send_keys("  ", Keys.ENTER)
+    browser.one("dialog [name=reason]:invalid").send_keys("hung", Keys.ENTER)
+    browser.one("#news.result", "Its locks pass on")
+    browser.one("tbody th", "Ended")
+    assert len(holders(served, "of-hung")) == 1
+    click(browser, f"End session {session['id']}")
+    field(browser, "now").click()
+    field(browser, "reason").send_keys("gone", Keys.ENTER)
+    browser.until(lambda: holders(served, "of-hung") == {})
+
+
+def test_tab_does_not_act_as_the_key_of_another_tab(served, browser):
+    other = served.admin("tenant.create", id="other-tab")["api_key"]
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("keys?tenant=other-tab")
+    browser.press("Create key")
+    field(browser, "name").send_keys("misplaced")
+    sign_in = """return fetch("/console/session", {
+        method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify({api_key: arguments[0]}),
+    }).then((response) => response.status)"""
+    with delayed(browser, "key.create"):
+        assert browser.execute_script(sign_in, other) == 200
+    browser.one("dialog [role=alert]", "Another tab has signed in")
+    confirm(browser)
+    browser.one("dialog [role=alert]", "Not sent. Another tab has signed in")
+    browser.one(".sign-in [role=alert]", "another tab has signed in")
+    assert len(keys(served, "other-tab")) == 1
+
+
+def test_dialog_names_its_tenant_and_closes_with_its_page(served, browser):
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("keys?tenant=default")
+    browser.open("keys?tenant=shop")
+    browser.press("Create key")
+    browser.one("dialog h2", "shop")
+    browser.back()
+    browser.until(lambda: not browser.texts("dialog"))
+
+
+def test_offline_change_is_not_sent_and_a_slow_one_cannot_be_cancelled(served, browser):
+    served.admin("tenant.create", id="unpaid")
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("tenants")
+    click(browser, "Suspend unpaid")
+    browser.set_network_conditions(offline=True, latency=0, throughput=-1)
+    try:
+        field(browser, "reason").send_keys("no money", Keys.ENTER)
+        assert browser.one("dialog [role=alert]").text == "Not sent. The router did not respond."
+    finally:
+        browser.delete_network_conditions()
+    assert served.admin("tenant.show", tenant="unpaid")["state"] == "active"
+    assert field(browser, "reason").get_property("value") == "no money"
+    with delayed(browser, "tenant.suspend"):
+        type_keys(browser, Keys.ESCAPE, Keys.ESCAPE, Keys.ESCAPE)
+        assert not browser.one("dialog[open][aria-busy=true] button", "Cancel").is_enabled()
+    browser.one("#news", "Tenant unpaid was suspended")
+    assert served.admin("tenant.show", tenant="unpaid")["state"] == "suspended"
+    served.admin("tenant.delete", tenant="unpaid")
+
+
+def test_rotation_with_a_lost_response_is_unknown_and_its_repetition_shows_the_secret(served, browser, visitor):
+    browser.sign_in(served.admin("tenant.create", id="lossy")["api_key"])
+    old = served.admin("key.create", tenant="lossy", name="leaked")["api_key"]
+    browser.open("keys")
+    click(browser, "Rotate key leaked")
+    browser.one("dialog option", "at once").click()
+    with losing_responses(browser, "key.rotate"):
+        confirm(browser)
+        browser.one("dialog [role=alert]", "Outcome unknown")
+    assert visitor.sign_in(old).status_code == 401
+    confirm(browser)
+    assert visitor.sign_in(browser.one("dialog input[readonly]").get_property("value")).status_code == 200
+    assert [key["name"] for key in keys(served, "lossy")] == ["first", "leaked"]
+
+
+def test_form_survives_an_error_and_its_secret_stays_until_close(served, browser):
+    served.admin("tenant.create", id="teams")
+    browser.sign_in(served.admin("key.create", tenant="teams", name="lead", role="admin", prefix="a/")["api_key"])
+    browser.open("keys")
+    assert browser.texts("main td button") == ["Rotate …", "Revoke …"]
+    browser.press("Create key")
+    field(browser, "name").send_keys("worker")
+    field(browser, "prefix").send_keys(Keys.HOME, "b", Keys.ENTER)
+    browser.one("dialog [role=alert]", "Refused")
+    field(browser, "prefix").send_keys(Keys.HOME, Keys.DELETE, Keys.END, " ", Keys.ENTER)
+    browser.one("dialog [name=prefix]:invalid").send_keys(Keys.BACKSPACE, Keys.ENTER, Keys.ENTER)
+    browser.one("dialog input[readonly]")
+    type_keys(browser, Keys.ENTER, Keys.ESCAPE, Keys.ESCAPE, Keys.ESCAPE)
+    browser.open("quotas")
+    secret = browser.one("dialog[open] input[readonly]").get_property("value")
+    assert [(key["name"], key["prefix"], key["id"] in secret) for key in keys(served, "teams")[2:]] == [
+        ("worker", "a/", True)
+    ]
+    browser.press("Close")
+    assert secret not in browser.page_source
+
+
+def test_quotas_survive_a_new_key_another_plan_and_a_concurrent_change(served, browser):
+    served.admin("tenant.create", id="custom", quotas={"held": 77})
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("quotas?tenant=custom")
+    browser.press("Edit quotas")
+    field(browser, "plan").send_keys(Keys.ARROW_UP)
+    assert field(browser, "plan").get_property("value") == "free"
+    field(browser, "sessions").send_keys(Keys.CONTROL, "a", Keys.NULL, "55")
+    served.admin("tenant.set", tenant="custom", quotas={"waiters": 44})
+    confirm(browser)
+    browser.one("dialog [role=alert]", "Waiting acquires is now 44")
+    served.admin("key.create", tenant="custom")
+    confirm(browser)
+    browser.one("#news.result", "The quotas were saved")
+    free = served.admin("tenant.create", id="custom-free", plan="free")["tenant"]["quotas"]
+    assert served.admin("tenant.show", tenant="custom")["quotas"] == free | {"held": 77, "waiters": 44, "sessions": 55}
+
+
+def test_dialogs_warn_before_an_administrator_is_locked_out(served, browser):
+    browser.sign_in(served.admin("tenant.create", id="alone")["api_key"])
+    browser.open("keys")
+    for verb, warning in (("Rotate", "You are signed in with this key"), ("Revoke", "last admin key")):
+        click(browser, f"{verb} key first")
+        browser.one("dialog .problem", warning)
+        browser.press("Cancel")
