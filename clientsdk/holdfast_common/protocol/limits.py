@@ -90,11 +90,14 @@ HISTORY_BYTES_MAX = 4 << 20  # Not Final, because mypyc would inline it and test
 """The memory for the ended holds of all tenants in a group (level 6 and later). It fits about 10,000 typical ones."""
 CONTENTION_BYTES_MAX = 2 << 20  # Not Final, for the same reason.
 """The memory for the waits and failed tries of all tenants in a group."""
-CONTENTION_MAX: Final = 1024
 POLLS_PER_REPORT_MAX: Final = 1_000_000
 """The most polls that one POLLED counts."""
 CONTENTION_MS: Final = 60_000
-"""The time for which a replica remembers a tenant's waits and failed tries, up to ``CONTENTION_MAX`` of them."""
+"""The time for which a replica remembers a tenant's waits and failed tries, from the end of their step."""
+CONTENTION_STEP_MS: Final = 5000
+"""The period in which a replica sums the waits and failed tries of each lock."""
+CONTENTION_NAMES_MAX: Final = 256
+"""The number of a tenant's locks in one step, beyond which a replica forgets the less contended half."""
 CONTENDED_SHOWN_MAX: Final = 100
 CALLER_CHARS_MAX: Final = 128
 PROCESSES_PER_CLIENT_MAX: Final = 1024

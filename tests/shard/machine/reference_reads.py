@@ -15,7 +15,13 @@ from holdfast_common.protocol.frames import (
     Status,
     Totals,
 )
-from holdfast_common.protocol.limits import CONTENTION_MS, ENDED_REASON_MS, KEY_TTL_MS_MAX, LIST_PAGE_MAX
+from holdfast_common.protocol.limits import (
+    CONTENTION_MS,
+    CONTENTION_STEP_MS,
+    ENDED_REASON_MS,
+    KEY_TTL_MS_MAX,
+    LIST_PAGE_MAX,
+)
 from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.redis_keys import FOREVER
 from tests.shard.machine.reference import ASK_AGAIN, LIMITS, Answer, Reference
@@ -133,7 +139,8 @@ class Reads:
 
     def _contended(self, tenant: int, prefix: str) -> list[object]:
         book = self._book
-        sample = [row[1:] for row in book.diaries[tenant].contention if book.clock - row[0] < CONTENTION_MS]
+        first_step = (book.clock - CONTENTION_MS) // CONTENTION_STEP_MS
+        sample = [row[1:] for row in book.diaries[tenant].contention if row[0] // CONTENTION_STEP_MS >= first_step]
         waiters = [waiter for waiter in book.waiters if waiter.name[0] == tenant and not waiter.wants]
         sample += [(waiter.name[1], book.clock - waiter.asked) for waiter in waiters]
         rows = []

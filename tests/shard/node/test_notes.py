@@ -8,7 +8,7 @@ import pytest
 
 from holdfast_common.protocol.frames import Kind, Mode, Options
 from holdfast_common.protocol.history import RecordKind, decode_point, decode_report
-from holdfast_common.protocol.limits import CONTENTION_MAX, HISTORY_RECORDS_MAX, HISTORY_TRACES_MAX, SLOW_MS
+from holdfast_common.protocol.limits import HISTORY_RECORDS_MAX, HISTORY_TRACES_MAX, SLOW_MS
 from holdfast_common.protocol.records import (
     HOLDER,
     AdoptWait,
@@ -67,10 +67,10 @@ def test_each_wait_and_failed_attempt_counts_once_and_only_in_a_led_term(node: N
     for _ in range(2):
         node.second.acquire("awaited", wait=200)
         node.group.pass_time(200)
-        for _ in range(CONTENTION_MAX + 1):
+        for _ in range(3):
             node.second.acquire("polled")
         node.group.elect()
-    assert list(node.notes.contended.values()) == [{"awaited": (1, 200, 1), "polled": (0, 0, CONTENTION_MAX + 1)}]
+    assert list(node.notes.contended.values()) == [{"awaited": (1, 200, 1), "polled": (0, 0, 3)}]
 
 
 @pytest.mark.parametrize(("names", "kept"), [(COUNTED_NAMES_MAX,) * 2, (COUNTED_NAMES_MAX + 1, COUNTED_NAMES_MAX // 2)])

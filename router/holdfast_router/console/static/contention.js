@@ -48,7 +48,10 @@ export const contention = {
   view: (scope, found) => [
     search(scope),
     contendedTable(scope, found),
-    found.locks && hint("These figures come from a sample of the last minute. “Found busy” counts the acquires that did not wait."),
+    found.locks && hint(
+      "These figures cover the current waits, and those that ended in the last 60 to 65 seconds. “Found busy” counts the acquires that did " +
+        "not wait. If hundreds of locks are contended at once, the figures of the less contended ones are too low.",
+    ),
     periodLink(scope, rangeOf(scope, "24h")),
   ],
 };

@@ -1,6 +1,6 @@
-"""The memory that the tenants of a group share for their history and their samples of contention.
+"""The memory that the tenants of a group share for their history and their contention.
 
-When a budget is exceeded, the tenant that uses the most gives up its oldest records first, so a busy tenant cannot
+When a budget is exceeded, the tenant that uses the most gives up records first, so a busy tenant cannot
 evict the records of a quiet one. Records are evicted in bulk, which keeps the search for that tenant off each release.
 """
 
@@ -59,14 +59,13 @@ class Retention:
             self.history_bytes -= _evict_largest_first(users, Account.evict_ended_hold, excess)
 
     def trim_contention(self, clock: int) -> None:
-        """Evict samples of contention if they exceed the budget, beginning with those too old to be shown."""
+        """Evict contention if it exceeds the budget, beginning with the steps that are too old to be shown."""
         if self.contention_bytes <= limits.CONTENTION_BYTES_MAX:
             return
         users: list[tuple[int, int, Account]] = []
         for number, tenant in self._tenants.items():
             account = tenant.stats
-            while account.contention and account.contention[0][0] <= clock - limits.CONTENTION_MS:
-                self.contention_bytes -= account.evict_contention()
+            self.contention_bytes -= account.expire_contention(clock)
             if account.contention:
                 users.append((-account.contention_bytes, number, account))
         excess = self.contention_bytes - _size_after_eviction(limits.CONTENTION_BYTES_MAX)
@@ -80,7 +79,7 @@ def _size_after_eviction(budget: int) -> int:
 def _evict_largest_first(users: list[tuple[int, int, Account]], evict: Callable[[Account], int], excess: int) -> int:
     """Evict records of at least ``excess`` bytes, and return their size.
 
-    Each user is (its bytes negated, its tenant number, its account). ``evict`` removes one record and returns its size.
+    Each user is (its bytes negated, its tenant number, its account). ``evict`` removes records and returns their size.
     """
     heapify(users)
     evicted = 0

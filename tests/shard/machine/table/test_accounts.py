@@ -23,8 +23,9 @@ from holdfast_common.protocol.frames import (
 from holdfast_common.protocol.limits import (
     CALLER_CHARS_MAX,
     CONTENDED_SHOWN_MAX,
-    CONTENTION_MAX,
     CONTENTION_MS,
+    CONTENTION_NAMES_MAX,
+    CONTENTION_STEP_MS,
     HISTORY_MAX,
     METADATA_BYTES_MAX,
     WAITERS_SHOWN_MAX,
@@ -138,20 +139,36 @@ def test_reading_the_waiters_returns_the_first_ones_in_order(one: Client) -> Non
 
 
 def test_contention_lists_longest_waits_of_last_minute(cluster: Cluster, one: Client) -> None:
-    for name, wait in [("a", 0), ("a", 0), ("b", 0), ("b", 100)]:
-        one.acquire(name, wait=wait)
-    cluster.pass_time(100)
-    cluster.pass_time(CONTENTION_MS - 101)
-    assert contended(one) == [("b", 1, 100, 0), ("a", 0, 0, 1)]
+    for name, wait in [("a", 0), ("a", 0), ("b", 0), ("b", CONTENTION_STEP_MS)]:
+        one.acquire(name, wait=wait, ttl=2 * CONTENTION_MS)
+    cluster.pass_time(CONTENTION_STEP_MS)
+    cluster.pass_time(CONTENTION_MS - 1 - cluster.machine._lock_table.clock % CONTENTION_STEP_MS)
+    assert contended(one) == [("b", 1, CONTENTION_STEP_MS, 0), ("a", 0, 0, 1)]
     assert contended(one, "a") == [("a", 0, 0, 1)]
     assert contended(cluster.client(2)) == []
     cluster.pass_time(1)
-    assert contended(one) == [("b", 1, 100, 0)]
+    assert contended(one) == [("b", 1, CONTENTION_STEP_MS, 0)]
 
 
-def test_contention_sample_is_bounded(one: Client) -> None:
-    one.batch([Op(Kind.ACQUIRE, name="a") for _ in range(CONTENTION_MAX + 2)])
-    assert contended(one) == [("a", 0, 0, CONTENTION_MAX)]
+@pytest.mark.parametrize("polled_names", [1, 2 * CONTENTION_NAMES_MAX])
+def test_flood_of_failed_tries_does_not_displace_waits(cluster: Cluster, one: Client, polled_names: int) -> None:
+    polls = [Op(Kind.ACQUIRE, name=f"polled/{number % polled_names}", ttl=600_000) for number in range(1000)]
+    one.batch([*polls[:polled_names], *(Op(Kind.ACQUIRE, name=name, ttl=600_000) for name in "ab")])
+    for _ in range(12):
+        one.batch([Op(Kind.ACQUIRE, name=name, wait=1000) for name in "a" * 9 + "b" * 3])
+        one.batch(polls)
+        cluster.pass_time(1000)
+    first, second, third, *_ = contended(one)
+    assert (first, second) == (("a", 108, 108_000, 0), ("b", 36, 36_000, 0))
+    assert third == ("polled/0", 0, 0, 12_000) or polled_names > 1
+
+
+def test_contention_of_many_names_takes_bounded_memory(cluster: Cluster, one: Client) -> None:
+    one.batch([Op(Kind.ACQUIRE, name=str(number // 2)) for number in range(4 * CONTENTION_NAMES_MAX)])
+    assert one.look(Kind.CONTENDED, "unknown").token <= CONTENTION_NAMES_MAX + 1  # The rows that the read has scanned.
+
+
+def test_list_of_contended_locks_is_bounded(one: Client) -> None:
     one.batch([Op(Kind.ACQUIRE, name=str(number // 2)) for number in range(2 * CONTENDED_SHOWN_MAX)])
     assert len(contended(one)) == CONTENDED_SHOWN_MAX
 

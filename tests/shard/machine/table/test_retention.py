@@ -13,20 +13,20 @@ from holdfast_common.protocol.frames import DELETED_VERSION, Kind, Options, Quot
 from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, HARDENED_LEVEL
 from holdfast_shard.machine import Control, LockMachine, build_entry
 from holdfast_shard.machine.table import retention
-from holdfast_shard.machine.table.account import CONTENTION_SAMPLE_BYTES, ENDED_HOLD_BYTES
+from holdfast_shard.machine.table.account import CONTENTION_ROW_BYTES, ENDED_HOLD_BYTES
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op
 from tests.shard.machine.measures import bytes_of
 
 HOLD_BYTES = ENDED_HOLD_BYTES + len("a")
 CAPACITY = 64
-"""The number of ended holds of lock "a", or of its samples of contention, that fit in a budget."""
+"""The number of ended holds of lock "a", or of contended locks, that fit in a budget."""
 AFTER_EVICTION = CAPACITY - CAPACITY // retention.HEADROOM_DIVISOR
 
 
 @pytest.fixture(autouse=True)
 def small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HISTORY_BYTES_MAX", CAPACITY * HOLD_BYTES)
-    monkeypatch.setattr(limits, "CONTENTION_BYTES_MAX", CAPACITY * (CONTENTION_SAMPLE_BYTES + len("a")))
+    monkeypatch.setattr(limits, "CONTENTION_BYTES_MAX", CAPACITY * (CONTENTION_ROW_BYTES + len("00")))
 
 
 def cycle(client: Client, count: int = 1, **options: bytes) -> None:
@@ -104,17 +104,19 @@ def test_history_of_level_5_shrinks_over_several_entries_after_the_upgrade() -> 
     assert [len(remembered(client)) for client in clients] == [4, 5, 5]
 
 
-def test_contention_beyond_the_budget_evicts_outdated_samples_and_then_the_largest_tenant(cluster: Cluster) -> None:
-    def contend(client: Client, count: int) -> int:
-        client.batch([Op(Kind.ACQUIRE, name="a", ttl=100_000) for _ in range(count)])
-        return client.look(Kind.CONTENDED).detail[0][3]
+def test_contention_beyond_the_budget_evicts_outdated_steps_and_then_the_largest_tenant(cluster: Cluster) -> None:
+    def contend(client: Client, numbers: range) -> list[str]:
+        client.batch([Op(Kind.ACQUIRE, name=f"{number:02}") for number in numbers for _ in range(2)])
+        return [row[0][0] for row in client.look(Kind.CONTENDED).detail]
 
     quiet, busy = cluster.client(1), cluster.client(2)
-    assert contend(quiet, 11) == 10
-    assert contend(busy, CAPACITY - 9) == CAPACITY - 10
-    assert (contend(busy, 1), contend(quiet, 0)) == (AFTER_EVICTION - 10, 10)
-    cluster.pass_time(limits.CONTENTION_MS)
-    assert contend(busy, AFTER_EVICTION) == AFTER_EVICTION
+    assert len(contend(quiet, range(10))) == 10
+    assert len(contend(busy, range(CAPACITY - 10))) == CAPACITY - 10
+    contend(busy, range(40, 41))
+    kept = contend(busy, range(99, 100))
+    assert (kept[0], len(kept), len(contend(quiet, range(0)))) == ("40", (CAPACITY - 9) // 2, 10)
+    cluster.pass_time(limits.CONTENTION_MS + limits.CONTENTION_STEP_MS)
+    assert len(contend(busy, range(AFTER_EVICTION))) == AFTER_EVICTION
 
 
 def test_request_ids_are_kept_for_their_whole_time_and_then_freed(cluster: Cluster, one: Client) -> None:
