@@ -1,4 +1,4 @@
-"""Lists the SDK connections and the recent HTTP and gRPC callers of all routers for the console."""
+"""Lists the SDK and Redis connections and the recent HTTP and gRPC callers of all routers for the console."""
 
 from __future__ import annotations
 
@@ -50,6 +50,8 @@ class ConnectionView(Struct, frozen=True):
     """Whether the router has stopped reading from the connection."""
     version: str = ""
     """The version of an SDK or agent, which is empty for other clients."""
+    idle_ms: int | None = None
+    """The time since the last request began, or None for an SDK or agent."""
 
 
 class ConnectionList(Struct, frozen=True):
@@ -144,6 +146,7 @@ class ClusterConnections:
                 yield ConnectionView(
                     caller.address, *names, caller.protocol, str(unpack_process(caller.process) or ""), router,
                     int(now_ms - caller.since_ms), caller.received, caller.in_flight, paused=False, version="",
+                    idle_ms=int(now_ms - caller.last_request_ms),
                 )  # fmt: skip
 
 

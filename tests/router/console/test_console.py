@@ -15,7 +15,13 @@ from holdfast_common.protocol.errors import Throttled
 from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_router.console.routers import QUERIES_BURST, Routers
 from holdfast_router.operations import Caller
-from holdfast_router.operations.recent_callers import PER_TENANT_MAX, RETENTION_MS, RecentCaller, RecentCallers
+from holdfast_router.operations.recent_callers import (
+    PER_TENANT_MAX,
+    PROCESSES_MAX,
+    RETENTION_MS,
+    RecentCaller,
+    RecentCallers,
+)
 from holdfast_router.peers import Peers
 from tests.support.polling import wait_until
 
@@ -220,6 +226,16 @@ def test_recent_callers_expire_and_are_limited_per_tenant() -> None:
         note(1, "later", RETENTION_MS)
         assert {each.address for each in recent.listed(RETENTION_MS)} == {"waiting", "later"}
     assert [each.address for each in recent.listed(RETENTION_MS)] == ["later"]
+
+
+def test_short_lived_processes_do_not_hide_another_host() -> None:
+    recent = RecentCallers()
+    for address, pid in [*(("cron", pid) for pid in range(1, PER_TENANT_MAX + 1)), ("web", 1)]:
+        caller = Caller(Principal(1, "key", KeyRole.ADMIN, ""), 0, address)
+        caller.set_process(f"pid={pid}")
+        recent.record("HTTP", caller)
+    shared = [(each.address, each.received) for each in recent.listed(0) if not each.process]
+    assert shared == [("cron", PER_TENANT_MAX - PROCESSES_MAX), ("web", 1)]
 
 
 def test_queries_to_all_routers_are_limited_per_tenant() -> None:

@@ -1,4 +1,4 @@
-// The Connections page, which lists the SDK connections and the HTTP and gRPC callers of all routers.
+// The Connections page, which lists the SDK and Redis connections and the HTTP and gRPC callers of all routers.
 
 import { ask, query } from "./api.js";
 import { duration, field, h, hint, number, own } from "./dom.js";
@@ -8,6 +8,7 @@ import { orderOf, rowsOf, searchForm, showMore } from "./view.js";
 
 const PAGE = 100;
 const LIMIT_MAX = 1000;
+const IDLE_MS = 2000;
 const ORDER = { by: "age_ms", descending: true };
 
 const limitOf = (scope) => rowsOf(scope, PAGE, LIMIT_MAX);
@@ -29,7 +30,7 @@ export const connections = {
   },
   view(scope, { connections, total, coverage }) {
     const rows = connections.map((one) => ({
-      key: `${one.router} ${one.address} ${one.protocol} ${one.key}`,
+      key: `${one.router} ${one.address} ${one.protocol} ${one.key} ${one.client}`,
       cells: [
         one.address,
         ...(scope.tenant ? [] : [h("a", { href: scope.to("connections", { tenant: one.tenant }) }, one.tenant)]),
@@ -38,7 +39,7 @@ export const connections = {
         one.client ? own(one.client) : "–",
         one.version ? own(one.version) : "–",
         one.router,
-        duration(one.age_ms),
+        [duration(one.age_ms), !one.in_flight && one.idle_ms >= IDLE_MS && h("small", { class: "below" }, ` idle for ${duration(one.idle_ms)}`)],
         number(one.received),
         [one.paused && h("span", { class: "warn" }, "paused, "), number(one.in_flight)],
       ],
@@ -53,8 +54,8 @@ export const connections = {
       isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),
       isCut && limitOf(scope) < LIMIT_MAX && showMore(scope, limitOf(scope) + PAGE),
       hint(
-        "SDKs, agents and commands have a row for each connection. HTTP and gRPC callers have a row for each key and host, while a " +
-          "request is in flight or began in the last minute.",
+        "SDKs, agents, commands and Redis clients have a row for each open connection. HTTP and gRPC callers have a row for each key, " +
+          "host and process while a request is in flight or began in the last minute, so an idle one may have exited.",
         !me.operator && (me.role !== "admin" || me.prefix !== "") && " Only administrators can see the connections of other keys.",
       ),
       hint(
