@@ -2,12 +2,14 @@
 
 import { clockTicks, durationTicks, numberTicks, periodText } from "./axes.js";
 import { charts } from "./chart.js";
-import { bar, elapsed, h, hint, number, panel, table } from "./dom.js";
+import { bar, counted, elapsed, h, hint, number, panel, table } from "./dom.js";
 import { nameOf } from "./locks.js";
 import { reasonOf, refusals, summed } from "./outcomes.js";
 import { between } from "./range.js";
 
 const REFUSAL_KINDS = ["bad", "warn", "other"];
+/** The age up to which the end of a range counts as the present. */
+const RECENT_MS = 60_000;
 const TIMES = { request: "Request", wait: "Wait", hold: "Hold" };
 
 const RATE = {
@@ -81,9 +83,10 @@ export function activityCharts(scope, range) {
     open: (since_ms, until_ms) => scope.to("period", between(since_ms, until_ms)),
     zoom: (since_ms, until_ms) => scope.to("overview", between(since_ms, until_ms)),
   };
+  const end_ms = Math.min(found.since_ms + found.step_ms * found.rates.length, Date.now());
   return [
     charts([...operationCharts(found, tenant.quotas), ...timeCharts(found), ...useCharts(found, tenant.quotas)], axis),
-    hint("Click a point for the locks, losses and traces of that time, or drag to zoom. By keyboard, use ← → and Enter.",
+    hint(`The charts and the tables below them cover ${periodText(found.since_ms, end_ms)}. `, "Click a point for the locks, losses and traces of that time, or drag to zoom. By keyboard, use ← → and Enter.",
       axis.isKnown.includes(false) && " Grey periods have no data.", found.gaps.length > 0 && " Amber periods are incomplete."),
   ];
 }
@@ -116,7 +119,14 @@ export function contendedPanel(scope, contended, range) {
     ["Name", "named"], ["Waits", "figure"], ["Failed attempts", "figure"], ["Time waited", "figure"],
     [h("span", { class: "unseen" }, "Time relative to the most contended lock"), "part narrow"],
   ];
-  return panel(`Most contended locks ${range.within}`, table("Contended locks in the range", columns, rows, "No wait for a lock was recorded."));
+  const waiting = range.until_ms > Date.now() - RECENT_MS && scope.activity?.used?.[1];
+  return panel(
+    `Most contended locks ${range.within}`,
+    waiting > 0 &&
+      h("p", { class: "note warn" }, h("a", { href: scope.to("contention") }, counted(waiting, "caller is", "callers are"), " waiting now"),
+        ". This table counts a wait once it has ended."),
+    table("Contended locks in the range", columns, rows, `No wait for a lock ended ${range.within}.`),
+  );
 }
 
 /** Return a link to the page that lists what happened in a range. */

@@ -48,7 +48,7 @@ function holders(scope, lock) {
       ownerOf(one, { class: "own all" }) || "–", // Not clipped, because a job's URL ends with its number.
       ...originCells(one),
       String(one.token),
-      [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
+      [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)} or earlier`)],
       one.persistent ? "never" : duration(one.remaining_ms),
       modeOf(one, lock),
       [WHY[one.why] ?? one.why, one.leaving && `, being revoked (${one.leaving})`],
@@ -61,6 +61,7 @@ function holders(scope, lock) {
   const state = lock.closed_ms ? `Closed for ${duration(lock.closed_ms)} because a lease expired.` : "This lock is not held.";
   return [
     table("Holders", columns, rows, state),
+    rows.length > 0 && hint("The times on this page omit any time for which the lock's group was down, because its clock then stops."),
     rows.length > 0 && lock.holders.every((one) => one.leaving) && h("p", { class: "note warn" }, passesOn(lock)),
     lock.holder_count > rows.length && hint(`Showing the first ${rows.length} of ${number(lock.holder_count)} holders.`),
     lock.holders.some((one) => one.tree) && hint("A tree lock also conflicts with the tree locks above and below its name."),

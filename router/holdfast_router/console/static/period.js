@@ -2,21 +2,21 @@
 
 import { contendedPanel, latencyPanel } from "./activity.js";
 import { admin, failureOf, orNote } from "./api.js";
-import { facts, h, hint, number, panel } from "./dom.js";
+import { periodText } from "./axes.js";
+import { elapsed, facts, h, hint, number, panel } from "./dom.js";
 import { dropped, loadRecords, lossTable, timeoutTable } from "./losses.js";
 import { summed } from "./outcomes.js";
 import { overview } from "./overview.js";
-import { gapNotice, noHistory, rangeChoice, rangeOf } from "./range.js";
+import { between, gapNotice, noHistory, rangeChoice, rangeOf } from "./range.js";
 import { loadTraces, searchLimit, traceTable } from "./traces.js";
 
 const SHOWN = 5;
 const USUAL_WAIT_MS = 60_000;
-/** The servers count an event when their round ends, so it may have happened just outside the step that shows it. */
-const ROUND_MS = 10_000;
 
-function widened(range) {
-  const since_ms = Math.max(range.since_ms - ROUND_MS, 1);
-  return { ...range, since_ms, bounds: { since_ms, until_ms: range.bounds.until_ms && range.until_ms + ROUND_MS } };
+/** Return the whole steps that overlap a range. The history has totals only for those, so the lists must cover them too. */
+function inWholeSteps(range, step_ms = 1) {
+  const since_ms = Math.floor(range.since_ms / step_ms) * step_ms;
+  return rangeOf({ params: between(since_ms, Math.ceil(range.until_ms / step_ms) * step_ms) });
 }
 
 function totals({ operations, refusals, losses, timeouts }) {
@@ -40,31 +40,34 @@ export const period = {
   within: overview,
   every: 30_000,
   isPending: failureOf,
-  load(scope) {
+  async load(scope) {
     const [range, { prefix }] = [rangeOf(scope), scope.me];
-    const stats = orNote(admin("stats.list", { tenant: scope.asked, prefix, ...range.bounds }));
+    const stats = await orNote(admin("stats.list", { tenant: scope.asked, prefix, ...range.bounds }));
+    const covered = inWholeSteps(range, stats.step_ms);
     return Promise.all([
-      stats,
-      ...["losses", "timeouts"].map((kind) => loadRecords(scope, kind, widened(range), { prefix, limit: SHOWN })),
-      stats.then((found) => orNote(loadOverlapping(scope, widened(range), found))),
+      { ...stats, covered },
+      ...["losses", "timeouts"].map((kind) => loadRecords(scope, kind, covered, { prefix, limit: SHOWN })),
+      orNote(loadOverlapping(scope, covered, stats)),
     ]);
   },
   view(scope, parts) {
     const [[stats, lost, timeouts, { traces, more }], range] = [parts, rangeOf(scope)];
     const failure = failureOf(parts);
     if (failure) return [rangeChoice(scope, range), noHistory(failure.message)];
-    const link = (text, id) => h("a", { href: scope.to(id, range.params) }, text);
-    const panels = [contendedPanel(scope, stats.contended.slice(0, SHOWN), range), stats.total && latencyPanel(stats.total, range)];
+    const { covered } = stats;
+    const link = (text, id) => h("a", { href: scope.to(id, covered.params) }, text);
+    const panels = [contendedPanel(scope, stats.contended.slice(0, SHOWN), covered), stats.total && latencyPanel(stats.total, covered)];
     return [
       rangeChoice(scope, range),
       gapNotice(stats.gaps),
+      h("p", { class: "covered" }, "This page covers ", h("strong", {}, periodText(covered.since_ms, Math.min(covered.until_ms, Date.now()))),
+        `, because the history keeps that time in steps of ${elapsed(stats.step_ms)}.`),
       stats.total && [totals(stats.total), link("Charts of this period →", "overview")],
       h("div", { class: "panels", "data-key": "panels" }, panels),
-      panel("Lost locks", lossTable(scope, lost, range), lost.cursor && link("All lost locks →", "losses"), dropped(lost)),
-      panel("Timed-out waits", timeoutTable(scope, timeouts, range), timeouts.cursor && link("All timeouts →", "losses"), dropped(timeouts)),
+      panel("Lost locks", lossTable(scope, lost, covered), lost.cursor && link("All lost locks →", "losses"), dropped(lost)),
+      panel("Timed-out waits", timeoutTable(scope, timeouts, covered), timeouts.cursor && link("All timeouts →", "losses"), dropped(timeouts)),
       panel("Slowest traces", traceTable(scope, traces.slice(0, SHOWN)), traces.length > SHOWN && link("All traces →", "traces"), more && searchLimit()),
-      hint("Totals and contended locks are kept in steps of up to an hour, so they can include some time around this period. The " +
-        "lists include 10 seconds on each side."),
+      hint("The total of timeouts includes the claims of idle workers, which are not listed. It omits the waits that were cancelled early."),
     ];
   },
 };
