@@ -41,7 +41,8 @@ from ..history.recorders import Recorders
 from ..history.scope import Scope, scope_of, tenant_id_of
 from ..meta.directory import Directory
 from ..operations.requests import BaseRequest, Prefix
-from ..traces.outliers import BATCH_SPAN
+from ..traces.outliers import BATCH_SPAN, TRACES_PER_SECOND
+from ..traces.trace import is_rejected
 from ..traces.tracer import Tracer
 from ..turns import Lane, loop_turns
 from .routers import SHOWN_IDENTITY_CHARS, Coverage
@@ -132,10 +133,14 @@ class ClusterTraces:
             return "Tracing is turned off in this router, so only waits for locks leave traces."
         ratio = self._tracer.ratio
         return (
-            f"An acquire that takes {SLOW_MS} ms or more, times out or fails leaves a trace. So does a request whose "
-            f"trace context is sampled{f', and so do up to {100 * ratio:g} % of the others' if ratio else ''}. Every "
-            f"10 s, each server keeps up to {HISTORY_TRACES_MAX} slow or failed traces of a tenant, and as many "
-            "others. A trace appears up to 20 s after its end, and is kept for up to two weeks."
+            f"An acquire leaves a trace if it takes {SLOW_MS} ms or more, times out, or is rejected by its lock's "
+            "group, as at a quota. So does a request whose trace context is sampled"
+            f"{f', and so do up to {100 * ratio:g} % of the others' if ratio else ''}. An acquire that the client or "
+            "the router refuses first, for example as invalid or forbidden, may leave none. Each attempt has its own "
+            "trace, so an acquire that was retried took longer than its traces show. A router traces about "
+            f"{TRACES_PER_SECOND} rejections of a tenant per second. Every 10 s, each server keeps up to "
+            f"{HISTORY_TRACES_MAX} slow or failed traces of a tenant, and as many others. A trace appears up to 20 s "
+            "after its end, and is kept for up to two weeks."
         )
 
     async def _find(self, query: TraceQuery, scope: Scope) -> tuple[list[FoundTrace], bool]:
@@ -266,7 +271,7 @@ def _values_of(spans: Iterable[StoredSpan | SpanDetail], attribute: str) -> list
 
 
 def _has_failed(trace: StoredTrace) -> bool:
-    return any(span.error for span in trace.spans)
+    return is_rejected(trace.root.attributes.get("holdfast.outcome"), (span.error for span in trace.spans))
 
 
 def _visible_attributes(span: StoredSpan, tenant: str, prefix: str, operator: bool) -> Attributes:

@@ -22,7 +22,7 @@ from holdfast_common.protocol.relay import RouterRecord
 from holdfast_common.servers.history import trace_reserve
 from holdfast_common.servers.telemetry.tracing import Attributes, Span
 
-from ..traces.trace import Ticket, Trace
+from ..traces.trace import Ticket, Trace, is_rejected
 from .recorders import HistoryFailed
 from .reporter import Reporter
 
@@ -59,7 +59,7 @@ class TraceArchive:
     def store(self, trace: Trace) -> None:
         start_ns = min(span.start_ns for span in trace.spans)
         took_ms = (max(span.end_ns for span in trace.spans) - start_ns) / 1e6
-        is_notable = took_ms >= SLOW_MS or any(_has_failed(span) for span in trace.spans)
+        is_notable = took_ms >= SLOW_MS or _has_failed(trace)
         kind, reserve = (RecordKind.TRACE, trace_reserve(took_ms)) if is_notable else (RecordKind.SAMPLED_TRACE, 0)
         outbox = self._reporter.outbox
         if self.is_active and outbox.admit(trace.tenant, kind, reserve):
@@ -90,8 +90,10 @@ def _common_prefix(names: list[str]) -> str:
     return next((first[:at] for at, char in enumerate(first) if char != last[at]), first)
 
 
-def _has_failed(span: Span) -> bool:
-    return bool(span.error) or span.attributes.get("holdfast.outcome") == "timed_out"
+def _has_failed(trace: Trace) -> bool:
+    has_timed_out = any(span.attributes.get("holdfast.outcome") == "timed_out" for span in trace.spans)
+    outcome = trace.root.attributes.get("holdfast.outcome")
+    return has_timed_out or is_rejected(outcome, (span.error for span in trace.spans))
 
 
 def _stored(trace: Trace, router: RouterRecord) -> StoredTrace:

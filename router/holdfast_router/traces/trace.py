@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Iterable
+from typing import Final, Protocol
 
 import msgspec
 
@@ -10,6 +11,18 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 
 Ticket = tuple[int, int, int]
 """The group, client number and sequence number of an acquire."""
+
+_SUCCESSES: Final = frozenset({"OK", "200", "201", "204"})
+_CLIENT_ERRORS: Final = frozenset({"400", "403", "429", "INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"})
+"""The rejections over HTTP and gRPC that, by OpenTelemetry's conventions, are not errors of a server's span."""
+
+
+def is_rejected(outcome: object, errors: Iterable[str]) -> bool:
+    """Return whether a request was rejected, given the outcome of its root span and the errors of all spans.
+
+    A request that has succeeded may have spans with errors, for the attempts that the router has repeated.
+    """
+    return outcome in _CLIENT_ERRORS or (outcome not in _SUCCESSES and any(errors))
 
 
 class Trace(msgspec.Struct, eq=False):

@@ -54,6 +54,14 @@ def trace_of(error: str = "", start_ns: int = 10, end_ns: int = 20, **fields: An
     return FoundTrace("shop", "1" * 32, replace(StoredTrace(root, [], [], contended=False), **fields))
 
 
+@pytest.mark.parametrize(("outcome", "is_listed"), [("OK", False), ("200", False), ("ERR", True), ("503", True)])
+def test_repeated_attempt_counts_as_a_rejection_only_if_the_request_failed(outcome: str, is_listed: bool) -> None:
+    attempt = trace_of("unregistered").stored.root
+    request = StoredSpan(3, 0, "SET", 5, 30, {"holdfast.outcome": outcome})
+    found, _ = select([trace_of(root=request, after=[attempt])], TraceQuery(only="failed"), "")
+    assert bool(found) == is_listed
+
+
 def test_batch_error_does_not_reveal_lock_names_outside_prefix() -> None:
     traces, failed = [trace_of(), trace_of("not for 'secret'")], TraceQuery(only="failed")
     (whole,), _ = select(traces, failed, "")

@@ -1,0 +1,102 @@
+"""Browser tests that compare the console's figures with what programs really did."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from urllib.parse import urlencode
+
+import pytest
+import redis
+
+from .browser import Browser, needs_browser
+from .conftest import Served, Visitor
+from .test_history_pages import STEP_MS, rows_of
+
+pytestmark = [needs_browser, pytest.mark.long]
+
+
+def tenant(served: Served, name: str) -> Served:
+    """Return the cluster with a new tenant in the place of ``shop``."""
+    return Served(served.cluster, served.http, served.admin("tenant.create", id=name, plan="unlimited")["api_key"])
+
+
+def test_waits_rank_above_a_flood_of_failed_tries_and_show_on_the_overview(served: Served, browser: Browser) -> None:
+    own = tenant(served, "polling")
+    for name in ("{a}polled", "{a}awaited"):
+        own.acquire(name)
+    browser.sign_in(own.shop)
+    with own.waiting("{a}awaited", 30):
+        browser.until(lambda: served.admin("lock.show", tenant="polling", name="{a}awaited")["waiters"] == 30)
+        browser.open("overview?range=1h")
+        browser.one(".panels .note", "30 callers are waiting now")
+        own.post("/v1/batch", own.shop, operations=[{"op": "acquire", "name": "{a}polled"}])
+    browser.until(lambda: not served.admin("lock.show", tenant="polling", name="{a}awaited")["waiters"])
+    for _ in range(20):
+        own.post("/v1/batch", own.shop, operations=[{"op": "acquire", "name": "{a}polled"}] * 100)
+    rows = rows_of(browser, "contention", "Contended locks")
+    assert [(row["Name"], row["Waits"], row["Found busy"]) for row in rows] == [
+        ("{a}awaited", "30", "0"),
+        ("{a}polled", "0", "2,001"),
+    ]
+
+
+def test_connections_have_a_row_for_each_program_and_none_for_the_browser(served: Served, browser: Browser) -> None:
+    def listed() -> list[tuple[str, str]]:
+        browser.open("locks")
+        browser.open("connections")
+        return sorted((row["Protocol"], row["Process"]) for row in browser.rows("Connections"))
+
+    key = tenant(served, "connected").shop
+    browser.sign_in(key)
+    assert listed() == []
+    for process in ("program=first", "program=second", ""):
+        headers = {"Authorization": f"Bearer {key}", "Holdfast-Process": process}
+        served.http.post(f"{served.origin}/v1/acquire", json={"name": f"a/{process}"}, headers=headers)
+    over_http = [("HTTP", "first"), ("HTTP", "second"), ("HTTP", "\u2013")]
+    with ExitStack() as stack:
+        for name in "ab":
+            url = served.cluster.resp_url.replace(served.cluster.api_key, key)
+            assert stack.enter_context(redis.Redis.from_url(url)).set(name, "1", nx=True, px=60_000)
+        assert listed() == [*over_http, ("Redis", "\u2013"), ("Redis", "\u2013")]
+    browser.until(lambda: listed() == over_http)
+
+
+def test_totals_of_a_period_agree_with_its_lists(served: Served, browser: Browser, visitor: Visitor) -> None:
+    def check(since_ms: int, until_ms: int, covered: range) -> None:
+        since, until = (datetime.fromtimestamp(ms / 1000, UTC).isoformat() for ms in (since_ms, until_ms))
+        browser.open(f"period?{urlencode({'since': since, 'until': until})}")
+        browser.one(".covered", "in steps of 10 s")
+        count = sum(at_ms in covered for at_ms in times)
+        assert (browser.facts()["Lost locks"], len(browser.rows("Lost locks"))) == (str(count), count)
+
+    def lose(name: str) -> None:
+        # A loss at the very start of a step may still count in the round before.
+        browser.until(lambda: 1000 < 1000 * time.time() % STEP_MS < STEP_MS - 2000)
+        own.acquire(name)
+        served.admin("lock.break", tenant="losing", name=name, reason="test")
+
+    own = tenant(served, "losing")
+    lose("first")
+    step = 1000 * time.time() // STEP_MS
+    browser.until(lambda: 1000 * time.time() // STEP_MS > step)
+    lose("second")
+    visitor.sign_in(own.shop)
+    found = browser.until(lambda: visitor.with_items("/console/losses", "records", 2))
+    times = [record["at_ms"] for record in found["records"]]
+    browser.sign_in(own.shop)
+    start_ms = min(times) - min(times) % STEP_MS
+    for until_ms in (start_ms + STEP_MS, start_ms + 500):
+        check(start_ms, until_ms, range(start_ms, start_ms + STEP_MS))
+
+
+def test_rejected_traces_are_those_of_rejected_requests(served: Served, browser: Browser) -> None:
+    own = tenant(served, "rejected")
+    reader = served.admin("key.create", tenant="rejected", role="read")["api_key"]
+    for key, name in ((own.shop, "granted"), (reader, "forbidden"), (own.shop, "")):
+        served.traced("/v1/acquire", key, name=name)
+    browser.sign_in(own.shop)
+    rows = rows_of(browser, "traces?only=failed", "Recent traces")
+    assert [row["Outcome"][:3] for row in rows] == ["400", "403"]
+    browser.one(".hint", "as invalid or forbidden, may leave none")
