@@ -48,7 +48,7 @@ def test_connections_have_a_row_for_each_program_and_none_for_the_browser(served
         browser.open("connections")
         return sorted((row["Protocol"], row["Process"]) for row in browser.rows("Connections"))
 
-    key = tenant(served, "connected").shop
+    key = tenant(served, "programs").shop
     browser.sign_in(key)
     assert listed() == []
     for process in ("program=first", "program=second", ""):
@@ -75,7 +75,7 @@ def test_totals_of_a_period_agree_with_its_lists(served: Served, browser: Browse
         # A loss at the very start of a step may still count in the round before.
         browser.until(lambda: 1000 < 1000 * time.time() % STEP_MS < STEP_MS - 2000)
         own.acquire(name)
-        served.admin("lock.break", tenant="losing", name=name, reason="test")
+        served.admin("lock.break", tenant="losing", name=name, now=True)
 
     own = tenant(served, "losing")
     lose("first")
