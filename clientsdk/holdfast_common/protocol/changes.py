@@ -13,7 +13,7 @@ any change to those or to an action needs a new level. The others may gain field
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -247,6 +247,10 @@ class AuditRecord(Struct, array_like=True, frozen=True):
     after: dict[str, str | int]
 
 
+BY_KEY_NAME: Final = "name:"
+"""The start of an audit filter that selects keys by name. It keeps a key's name from posing as another key's id."""
+
+
 class AuditFilter(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The filter of an AUDIT read. Fields that are empty or 0 are ignored. A tenant only ever sees its own records."""
 
@@ -260,9 +264,9 @@ class AuditFilter(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
     action: str = ""
     """An action such as ``key.revoke``, or only its part before the dot."""
     target: str = ""
-    """A lock name, session id, tenant id or key id."""
+    """A lock name, session id, tenant id, key id or key name."""
     key: str = ""
-    """The id of the key that was used."""
+    """The id of the key that was used, or ``BY_KEY_NAME`` followed by its name."""
     since_ms: int = 0
     """The earliest time to include, in Unix milliseconds."""
     until_ms: int = 0

@@ -147,7 +147,7 @@ def audit(
     ] = "",
     action: Annotated[str, typer.Option(help="Show only this action (key.revoke) or family of actions (key).")] = "",
     target: Annotated[
-        str, typer.Option(help="Show only records about this lock name, session id, tenant id or key id.")
+        str, typer.Option(help="Show only records about this lock name, session id, tenant id, key id or key name.")
     ] = "",
     key_id: Annotated[str, typer.Option(metavar="KEY_ID", help="Show only actions made with this API key.")] = "",
     since: Annotated[

@@ -25,7 +25,8 @@ class ConnectionQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     text: Annotated[str, Meta(max_length=256)] = ""
-    """A part of the address, the key's id or name, the protocol, the client, its version or the router's name."""
+    """A part of the address, the key's id or name, the protocol, the client, its version or the router's name.
+    A search of all tenants also covers their ids and display names."""
     sort: Literal[
         "address", "tenant", "key_name", "protocol", "client", "router", "age_ms", "received", "in_flight"
     ] = "age_ms"
@@ -111,7 +112,9 @@ class ClusterConnections:
 
     def _search_local(self, search: _Search) -> _SearchResult:
         text, views = search.query.text.casefold(), list(self._views(search))
-        matches = [view for view in views if text in "\n".join(_SEARCH_FIELDS(view)).casefold()]
+        tenants = self._tenants().values() if text and search.tenant is None else ()
+        named = {tenant.id for tenant in tenants if text in f"{tenant.id}\n{tenant.display}".casefold()}
+        matches = [view for view in views if view.tenant in named or text in "\n".join(_SEARCH_FIELDS(view)).casefold()]
         return _SearchResult(_sort_and_limit(matches, search.query), len(matches), len(views))
 
     def _views(self, search: _Search) -> Iterator[ConnectionView]:

@@ -4,6 +4,7 @@ and makes times relative to the start of the request."""
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Iterable
 from typing import Annotated, Final, NamedTuple
 
@@ -55,6 +56,7 @@ RECORD_COST: Final = 3
 _LOG_INDEX: Final = "holdfast.raft.index"
 """A span attribute that only the operator may see, because the growth of a shared log reveals other tenants'
 activity."""
+_TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}")
 _INCOMPLETE: Final = " This search has not examined all traces of its range: narrow the time range or name a lock."
 
 
@@ -62,7 +64,7 @@ class TraceQuery(BaseRequest, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     id: Annotated[str, Meta(max_length=ID_CHARS_MAX)] = ""
-    """A request id, a trace id, or at least the first ``SHORT_ID_CHARS`` digits of a trace id."""
+    """A request id, a ``traceparent``, a trace id, or at least the first ``SHORT_ID_CHARS`` digits of a trace id."""
     span: Annotated[str, Meta(max_length=16)] = ""
     """The root span id, which selects one of several requests with the same ``id``."""
     lock: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
@@ -147,7 +149,8 @@ class ClusterTraces:
         """Return the candidates for a query, and whether no others can be among its first matches."""
         found: dict[Position, FoundTrace] = {}
         if query.id:
-            await self._scan(_find_records(scope, query, _kinds_of(query), query.id), query, scope.prefix, found)
+            request = _find_records(scope, query, _kinds_of(query), _trace_id_in(query.id))
+            await self._scan(request, query, scope.prefix, found)
             if found:
                 return list(found.values()), True
         # The index has only the common prefix of a request's lock names, so one page of the whole scope is added.
@@ -185,6 +188,12 @@ class ClusterTraces:
                 return True
             request = replace(request, after=page.records[-1].position)
         return False
+
+
+def _trace_id_in(text: str) -> str:
+    """Return a trace id as it is stored, given the id or a ``traceparent`` header in either case."""
+    header = _TRACEPARENT.search(text.lower())
+    return header[1] if header else text.lower()
 
 
 def _kinds_of(query: TraceQuery) -> list[RecordKind]:
@@ -254,7 +263,7 @@ def _has_root(trace: FoundTrace, span: str) -> bool:
 
 def _matches(trace: FoundTrace, query: TraceQuery, prefix: str) -> bool:
     stored = trace.stored
-    has_trace_id = len(query.id) >= SHORT_ID_CHARS and trace.trace_id.startswith(query.id)
+    has_trace_id = len(query.id) >= SHORT_ID_CHARS and trace.trace_id.startswith(_trace_id_in(query.id))
     if query.id and not has_trace_id and query.id != stored.request_id:
         return False
     if (query.only == "waited" and not stored.contended) or (query.only == "failed" and not _has_failed(stored)):

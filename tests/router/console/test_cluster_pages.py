@@ -300,12 +300,12 @@ def test_traces_are_searched_by_duration_and_time(served: Served, browser: Brows
     visitor.sign_in(served.shop)
     browser.until(lambda: visitor.with_items("/console/traces?lock=timed", "traces", 2))
     browser.sign_in(served.shop)
-    assert "409" in search(min_ms="300")
-    assert "409" not in search(max_ms="299.5")
-    assert search(since="2001-01-01T00:00", until="2999-01-01T00:00") == ["409", "200"]
+    assert "409, timed out" in search(min_ms="300")
+    assert "409, timed out" not in search(max_ms="299.5")
+    assert search(since="2001-01-01T00:00", until="2999-01-01T00:00") == ["409, timed out", "200"]
     browser.press("Started", within="thead")
     browser.one("th[aria-sort=ascending]")
-    assert column(browser, "Recent traces", "Outcome") == ["200", "409"]
+    assert column(browser, "Recent traces", "Outcome") == ["200", "409, timed out"]
     assert search(since="2000-01-01T00:00", until="2001-01-01T00:00") == []
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from holdfast_common.protocol._tenant_rules import ID_PATTERN
-from holdfast_common.protocol.changes import CreatePool, RevokeJoinToken
+from holdfast_common.protocol.changes import BY_KEY_NAME, CreatePool, RevokeJoinToken
 from holdfast_common.protocol.errors import InvalidArgument, NotFound
 from holdfast_common.protocol.limits import POOL_NAME_CHARS_MAX, REASON_BYTES_MAX, TENANT_ID_CHARS_MAX, TOKEN_MAX
 from holdfast_common.protocol.redact import SEARCHED_CHARS_MAX, contains_api_key, quoted, without_secrets
@@ -66,6 +66,8 @@ def normalize_request(request: AdminRequest) -> AdminRequest:
                 raise InvalidArgument(f"{name} must not contain an API key or a password, because others can read it")
     # An empty value selects the default, if the field has one.
     given_fields = {field.name for field in _fields_of(type(request)) if field.required or fields[field.name]}
+    if isinstance(request, ListAudit) and request.key.startswith(BY_KEY_NAME):
+        given_fields.remove("key")
     try:
         normalized = {name: normalize(fields[name]) for name, normalize in _NORMALIZERS.items() if name in given_fields}
         if isinstance(request, RevokeJoinToken):

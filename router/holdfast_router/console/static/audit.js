@@ -5,6 +5,7 @@ import { absolute, elapsed, field, h, options, own, since, table } from "./dom.j
 import { rowsOf, searchForm, showMore } from "./view.js";
 
 const PAGE = 100;
+const KEY_ID = /^([a-z2-7]{12}|hf_[a-z2-7]{12}(_[\w-]*)?)$/i;
 const SINCE = [["", "any time"], ["1", "last hour"], ["24", "last day"], ["168", "last week"]];
 const ACTIONS = ["", "lock", "lock.break", "lock.steal", "lock.unmark", "lock.flush", "session", "key", "key.create", "key.rotate", "key.revoke", "tenant", "cluster"];
 
@@ -43,10 +44,11 @@ function actorOf({ actor, address }) {
   return ["key ", own(actor.key_name || actor.key, { class: "own all" }), h("small", { class: "below" }, ` ${details.join(", ")}`)];
 }
 
-const targetOf = ({ action, target, target_tenant }) => [
-  own(target, { class: "own all" }),
-  target_tenant && !/^(tenant|cluster)\./.test(action) && h("small", { class: "below" }, ` of ${target_tenant}`),
-];
+function targetOf({ action, target, target_tenant, before, after }) {
+  const keyName = action.startsWith("key.") && (after.name ?? before.name);
+  const details = [keyName && target.replace("key", " id"), target_tenant && !/^(tenant|cluster)\./.test(action) && ` of ${target_tenant}`];
+  return [own(keyName ? `key ${keyName}` : target, { class: "own all" }), details.some(Boolean) && h("small", { class: "below" }, details)];
+}
 
 export function auditTable(records) {
   const rows = records.map((record) => ({
@@ -63,6 +65,19 @@ export function auditTable(records) {
   return table("Audit log", columns, rows, "No audit records match.");
 }
 
+async function loadRecords(scope, key) {
+  const { action = "", target = "", hours = "" } = scope.params;
+  const since_ms = hours ? Date.now() - Number(hours) * 3_600_000 : 0;
+  const found = { records: [], cursor: 0 };
+  // A filtered page may have fewer records than the limit.
+  do {
+    const page = await admin("audit.list", { tenant: scope.asked, action, target, key, since_ms, limit: PAGE, cursor: found.cursor });
+    found.records.push(...page.records);
+    found.cursor = page.cursor;
+  } while (found.cursor && found.records.length < rowsOf(scope, PAGE, Infinity));
+  return found;
+}
+
 export const audit = {
   id: "audit",
   title: "Audit log",
@@ -70,17 +85,10 @@ export const audit = {
   every: 10_000,
   allowed: (me) => me.role === "admin" && !me.prefix,
   async load(scope) {
-    const { action = "", target = "", key = "", hours = "" } = scope.params;
-    const since_ms = hours ? Date.now() - Number(hours) * 3_600_000 : 0;
-    const found = { records: [], cursor: 0 };
-    // A filtered page may have fewer records than the limit.
-    do {
-      const asked = { tenant: scope.asked, action, target, key, since_ms, limit: PAGE, cursor: found.cursor };
-      const page = await admin("audit.list", asked);
-      found.records.push(...page.records);
-      found.cursor = page.cursor;
-    } while (found.cursor && found.records.length < rowsOf(scope, PAGE, Infinity));
-    return found;
+    const key = scope.params.key?.trim() ?? "";
+    const byId = KEY_ID.test(key) && (await loadRecords(scope, key));
+    // A name can look like an id.
+    return byId.records?.length ? byId : loadRecords(scope, key && `name:${key}`);
   },
   view(scope, { records, cursor }) {
     const { action = "", target = "", key = "", hours = "" } = scope.params;
@@ -88,7 +96,7 @@ export const audit = {
       searchForm(scope, [
         field("Target: a lock, session, key or tenant", h("input", { type: "search", name: "target", value: target })),
         field("Action", h("select", { name: "action" }, options(action, ACTIONS.map((one) => [one, one || "all"])))),
-        field("Performed by (key id)", h("input", { name: "key", value: key, size: 12 })),
+        field("Performed by (key id or name)", h("input", { name: "key", value: key, size: 12 })),
         field("Since", h("select", { name: "hours" }, options(hours, SINCE))),
         h("button", {}, "Search"),
       ]),

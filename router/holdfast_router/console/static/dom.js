@@ -84,8 +84,9 @@ export function show(parent, ...children) {
   if (focused?.isConnected && focused !== document.activeElement) focused.focus({ preventScroll: true });
 }
 
-/** Wrap user-supplied text, which may be written from right to left. */
-export const own = (text, properties = {}) => h("bdi", { class: "own", ...properties }, text);
+/** Wrap user-supplied text, which may be written from right to left. Tables cut it off unless it has the class "all", so
+ * it is also the default tooltip. */
+export const own = (text, properties = { title: text }) => h("bdi", { class: "own", ...properties }, text);
 
 /** Return the program, process id and host of a client, or nothing if they are unknown. */
 export function processText(process) {
@@ -124,10 +125,8 @@ export const UNITS = [
   [1000, "s"],
 ];
 
-export function duration(ms) {
-  const [unit, name] = UNITS.find(([unit]) => ms >= unit) ?? [1000, "s"];
-  return `${Math.floor(ms / unit)} ${name}`;
-}
+/** Format a duration that changes with the clock, for which fractions of a second would only flicker. */
+export const duration = (ms) => (ms < 60_000 ? `${Math.floor(ms / 1000)} s` : elapsed(ms));
 
 /** Format a measured duration, including fractions of a unit. */
 export function elapsed(ms) {

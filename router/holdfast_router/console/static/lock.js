@@ -72,7 +72,7 @@ function queue(scope, lock, waiters) {
   const rows = waiters.map((one, at) => ({
     key: String(at),
     cells: [
-      own(`${at + 1}. ${one.metadata}`, { title: one.metadata }), ...originCells(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
+      own(`${at + 1}. ${one.metadata}`), ...originCells(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
     ],
   }));
   const columns = [["Owner", "aligned"], ...ORIGIN, ["Waiting for", "figure"], ["Mode"], ["Session"]];
@@ -103,7 +103,7 @@ function endedHolds(scope, past) {
     key: String(one.token),
     values: { ...one, ended_ms: -one.ago_ms },
     cells: [
-      one.metadata ? own(one.metadata, { title: one.metadata }) : "–",
+      one.metadata ? own(one.metadata) : "–",
       ...originCells(one),
       String(one.token),
       since(scope.kept.readAt - one.ago_ms),

@@ -10,7 +10,7 @@ const EVERY_MS = 5000;
 
 /** Return the owner, which is the hold's metadata, or "an agent" for a delegated hold: the agent may not have reported which process, if any,
  * uses the lock. */
-export const ownerOf = (hold, properties = { title: hold.metadata }) =>
+export const ownerOf = (hold, properties) =>
   hold.delegated ? "an agent" : hold.metadata && own(hold.metadata, properties);
 
 /** Return the process of a holder or waiter, followed by its key and address. */

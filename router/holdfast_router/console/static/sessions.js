@@ -2,7 +2,7 @@
 
 import { atTheLatest, change, reason, withoutWaiting } from "./actions.js";
 import { admin } from "./api.js";
-import { ACTIONS, duration, h, number, own, processText, table } from "./dom.js";
+import { ACTIONS, duration, elapsed, h, number, own, processText, table } from "./dom.js";
 import { incomplete } from "./locks.js";
 import { cursorOf, pager } from "./view.js";
 
@@ -51,7 +51,7 @@ export const sessions = {
         processText(one.process) ?? "–",
         number(one.held),
         number(one.waiting),
-        duration(one.ttl_ms),
+        elapsed(one.ttl_ms),
         duration(one.remaining_ms),
         scope.me.role === "admin" &&
           h(

@@ -17,8 +17,12 @@ const NONE = "No trace matches.";
  * trace. */
 export const listed = new WeakMap();
 
-export const outcome = (trace) =>
-  h("span", { class: trace.failed ? "bad" : trace.outcome === "timed_out" ? "warn" : null }, trace.outcome.replaceAll("_", " "));
+export function outcome(trace) {
+  // The outcome of an HTTP or gRPC request is its status, which does not tell a timeout from a busy lock.
+  const hasTimedOut = trace.spans.some((span) => span.attributes["holdfast.outcome"] === "timed_out");
+  const text = hasTimedOut && trace.outcome !== "timed_out" ? `${trace.outcome}, timed out` : trace.outcome.replaceAll("_", " ");
+  return h("span", { class: trace.failed ? "bad" : hasTimedOut ? "warn" : null }, text);
+}
 
 export function lockOf(scope, trace) {
   const tenant = scope.me.operator ? trace.tenant : "";
@@ -39,7 +43,7 @@ export function search(scope) {
   const input = (name, properties) => h("input", { name, value: scope.params[name], ...properties });
   const took = { type: "number", min: 0, step: "any" };
   return searchForm(scope, [
-    field("Trace id or X-Request-Id", h("input", { type: "search", name: "id", value: id, "aria-keyshortcuts": "/" })),
+    field("Trace id, traceparent or X-Request-Id", h("input", { type: "search", name: "id", value: id, maxlength: 256, "aria-keyshortcuts": "/" })),
     // The page of a lock links to the traces of exactly its name.
     lock ? field("Or exact lock name", input("lock")) : field("Or name prefix", input("prefix")),
     field("Show", h("select", { name: "only" }, options(only, ONLY))),

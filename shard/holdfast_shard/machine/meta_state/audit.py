@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from holdfast_common.protocol.changes import AuditFilter, AuditPage, AuditRecord
+from holdfast_common.protocol.changes import BY_KEY_NAME, AuditFilter, AuditPage, AuditRecord
 from holdfast_common.protocol.levels import SEPARATE_TENANTS_LEVEL
 from holdfast_common.protocol.limits import AUDIT_ALL_MAX, AUDIT_PAGE_MAX, AUDIT_SCANNED_MAX, AUDIT_TAIL_MAX
 from holdfast_common.protocol.tenants import OPERATOR, ApiKey, Tenant
@@ -199,11 +199,18 @@ def _matches_filter(record: AuditRecord, query: AuditFilter) -> bool:
     """Return whether the record matches the filter. Pass the redacted record, so that a filter cannot reveal a hidden
     key."""
     return (
-        (not query.key or record.key == query.key)
+        (not query.key or query.key in (record.key, BY_KEY_NAME + record.key_name))
         and record.when_ms >= query.since_ms
         and (not query.until_ms or record.when_ms < query.until_ms)
         and (not query.action or _matches_action(record.action, query.action))
-        and (not query.target or _matches_target(record.target, query.target))
+        and (not query.target or _matches_target(record.target, query.target) or _is_about_key(record, query.target))
+    )
+
+
+def _is_about_key(record: AuditRecord, query: str) -> bool:
+    """Return whether the record changes a key with this id or name. The target of a rotation is only the old id."""
+    return record.action.startswith("key.") and any(
+        query in (key.get("id"), key.get("name")) for key in (record.before, record.after)
     )
 
 
