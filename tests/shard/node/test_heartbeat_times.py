@@ -1,4 +1,4 @@
-"""One wrong machine does not move the time by which the router on it expires API keys."""
+"""One wrong machine does not move the time by which API keys expire, and a late message makes no clock wrong."""
 
 from __future__ import annotations
 
@@ -23,3 +23,15 @@ def test_router_ignores_its_clock_that_is_set_back_on_a_followers_machine(machin
     router = ClusterClock(lambda: 0.0)
     router.follow(MetaHeartbeat(1, 1, *leader.heartbeat_times_ms()))
     assert router.now_ms() == pytest.approx(1000 * right_s, abs=2)
+
+
+def test_handshake_that_is_read_late_does_not_make_the_clock_wrong() -> None:
+    thawed = Clocks(lambda: 1000.0, lambda: 0.0)
+    thawed.own_address = "10.0.0.1:8421"
+    for node in (2, 3):
+        thawed.record_peer_time(node, 980_000, f"10.0.0.{node}:8421")
+    assert thawed.ahead_s() == 0
+
+    for node in (2, 3):
+        thawed.record_measurement(node, 980.0)
+    assert thawed.ahead_s() == 20
