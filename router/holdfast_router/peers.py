@@ -148,11 +148,18 @@ class Peers:
         self._handlers[query.name] = lambda payload: handler(query.decode_request(payload))
 
     async def gather(
-        self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S, *, among: Container[str] | None = None
+        self,
+        query: Query[Q, R],
+        request: Q,
+        timeout_s: float = GATHER_S,
+        *,
+        among: Container[str] | None = None,
+        retry: bool = False,
     ) -> Gathered[R]:
         """Send a query to all routers, including this one, and return the responses that arrive in time.
 
-        With ``among``, the other routers are only those with these identities.
+        With ``among``, the other routers are only those with these identities. With ``retry``, a query without a
+        response after a third of the time is repeated through another node, because the first node may be frozen.
         """
         payload, query_id = encode(request), next(self._query_ids)
         others = [each for each in self.others() if among is None or each.identity in among]
@@ -163,6 +170,11 @@ class Peers:
         try:
             own_result = self._handlers[query.name](payload)
             own_result = encode(await own_result if isinstance(own_result, Coroutine) else own_result)
+            if futures and retry:
+                await asyncio.wait(futures.values(), timeout=timeout_s / 3)
+                timeout_s -= timeout_s / 3
+                silent = [identity for identity, future in futures.items() if not future.done()]
+                self._send(silent, Purpose.REQUEST, query.name, query_id, payload, reversed(self._reached_by_node))
             if futures:
                 await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
@@ -231,13 +243,13 @@ class Peers:
             return
         # The connection also carries lock operations, so no error in another router's message may close it.
         try:
-            self._handle(decode_relayed(body))
+            self._handle(node, decode_relayed(body))
         except Exception:
             log.exception("could not handle a message from another router")
 
-    def _handle(self, message: Relayed) -> None:
+    def _handle(self, node: int, message: Relayed) -> None:
         if message.purpose is Purpose.REQUEST:
-            self._respond(message)
+            self._respond(node, message)
         elif message.purpose is Purpose.NOTICE:
             if message.topic in self._listeners:
                 self._listeners[message.topic](message.sender, message.payload)
@@ -246,38 +258,41 @@ class Peers:
         ) is not None and not future.done():
             future.set_result(message.payload if message.purpose is Purpose.RESPONSE else None)
 
-    def _respond(self, request: Relayed) -> None:
+    def _respond(self, node: int, request: Relayed) -> None:
         try:
             result = self._handlers[request.topic](request.payload) if request.topic in self._handlers else _FAILED
         except Exception:
-            self._send_result(request, _FAILED)
+            self._send_result(node, request, _FAILED)
             raise
         if not isinstance(result, Coroutine):
-            self._send_result(request, result)
+            self._send_result(node, request, result)
         elif len(self._response_tasks) >= RESPONDING_MAX:
             result.close()
-            self._send_result(request, _FAILED)
+            self._send_result(node, request, _FAILED)
         else:
-            task = asyncio.create_task(self._respond_later(request, result), name="respond to a router")
+            task = asyncio.create_task(self._respond_later(node, request, result), name="respond to a router")
             self._response_tasks.add(task)
             task.add_done_callback(self._response_tasks.discard)
 
-    async def _respond_later(self, request: Relayed, coroutine: Coroutine[None, None, object]) -> None:
+    async def _respond_later(self, node: int, request: Relayed, coroutine: Coroutine[None, None, object]) -> None:
         try:
             result = await coroutine
         except Exception:
             log.exception("could not handle a message from another router")
             result = _FAILED
-        self._send_result(request, result)
+        self._send_result(node, request, result)
 
-    def _send_result(self, request: Relayed, result: object) -> None:
+    def _send_result(self, node: int, request: Relayed, result: object) -> None:
+        """Respond to a request, if possible through the ``node`` that has just relayed it."""
+        nodes = sorted(self._reached_by_node, key=lambda each: each != node)
         sent: list[str] = []
         try:
             if result is not _FAILED:
-                sent = self._send([request.sender], Purpose.RESPONSE, request.topic, request.number, encode(result))
+                payload = encode(result)
+                sent = self._send([request.sender], Purpose.RESPONSE, request.topic, request.number, payload, nodes)
         finally:
             if not sent:
-                self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"")
+                self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"", nodes)
 
     def _announce(self, record: RouterRecord) -> None:
         self.own_record, self._cached_others = record, None
@@ -288,14 +303,26 @@ class Peers:
         """Return the identities of the other running routers."""
         return [each.identity for each in self.others() if _is_receiver(each)]
 
-    def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, query_id: int, payload: bytes) -> list[str]:
-        """Send a message to each receiver through one node that reaches it. Return the receivers that have one."""
+    def _send(
+        self,
+        receivers: Iterable[str],
+        purpose: Purpose,
+        topic: str,
+        query_id: int,
+        payload: bytes,
+        nodes: Iterable[int] | None = None,
+    ) -> list[str]:
+        """Send a message to each receiver through one node that reaches it. Return the receivers that have one.
+
+        ``nodes`` replaces the order in which this router prefers the nodes.
+        """
         if len(payload) > PAYLOAD_BYTES_MAX:
             log.warning("a message for other routers is too large", extra={"topic": topic, "bytes": len(payload)})
             return []
         remaining = set(receivers)
         by_node: dict[int, list[str]] = {}
-        for node, routers in self._reached_by_node.items():
+        for node in nodes or self._reached_by_node:
+            routers = self._reached_by_node[node]
             if not self._relay_connections[node].paused and (reached := sorted(remaining & routers)):
                 by_node[node] = reached
                 remaining.difference_update(reached)
