@@ -137,6 +137,17 @@ def find_deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> lis
     return cycles
 
 
+def outlasts_revocation(cycle: Cycle, locks: Mapping[str, LockState]) -> bool:
+    """Return whether a hold of a cycle is being revoked, while all its holds remain and all its locks have waiters."""
+    holders = {(name, holder.token): holder for name, state in locks.items() for holder in state.view.holders}
+    blocking = [hold for wait, names in cycle for hold in wait.holds if hold[0] in names]
+    return (
+        all(wait.name in locks and locks[wait.name].view.waiters for wait, _ in cycle)
+        and all(hold in holders for hold in blocking)
+        and any(holders[hold].leaving for hold in blocking)
+    )
+
+
 def _lasting_blockers(
     waits: Mapping[int, Wait], requests: Mapping[int, _Request], locks: Mapping[str, LockState]
 ) -> dict[_Request, list[tuple[str, int]]]:

@@ -28,6 +28,8 @@ class Confirmed(Struct, array_like=True, frozen=True):
     """The ids of all its waits."""
     victim: int
     """The id of the wait that must fail, or 0."""
+    is_revoked: bool = False
+    """Whether one of its holds is being revoked. The clients then no longer report all its waits."""
 
 
 def restrict_to_prefix(info: DeadlockInfo, prefix: str) -> DeadlockInfo:
@@ -65,6 +67,10 @@ class TenantRecords:
             del self._records[next(iter(self._records))]
         self.detected += previous is None and is_counted
         return previous is None and is_counted
+
+    def counts(self, deadlock_id: str) -> bool:
+        """Return whether this router counted a deadlock at its latest confirmation."""
+        return deadlock_id in self._records and self._records[deadlock_id].is_counted
 
     def current(self, now: float) -> int:
         """Return the number of deadlocks that exist and that this router counts. Any thread may call this."""
