@@ -27,9 +27,10 @@ from holdfast_common.protocol.errors import Forbidden, InvalidArgument, Throttle
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.security.permissions import check_permission
-from holdfast_common.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyRole, Principal
+from holdfast_common.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyRole, Principal, Tenant
 
 from ..admin.recipes import RecipeReader
+from ..admin.related_locks import RelatedLocks
 from ..history.incidents import IncidentReader
 from ..history.scope import Scope, owner_of, scope_of
 from ..http.head import Request
@@ -108,6 +109,14 @@ class _RecipeQuery(_TenantQuery, frozen=True, kw_only=True):
     """Whether to list only the jobs that are overdue, or whose last run failed or was lost."""
 
 
+class _SessionQuery(_TenantQuery, frozen=True, kw_only=True):
+    id: Annotated[str, Meta(pattern="^[0-9a-f]{32}$", max_length=32)]
+
+
+class _LockQuery(_TenantQuery, frozen=True, kw_only=True):
+    name: str
+
+
 class _PageQuery(BaseRequest, frozen=True, kw_only=True):
     cursor: Annotated[str, Meta(max_length=100)] = ""
 
@@ -174,7 +183,9 @@ class Console:
         recipes: RecipeReader,
         incidents: IncidentReader,
         unserved: Callable[[], list[int]],
+        related_locks: RelatedLocks,
     ) -> None:
+        self._related_locks = related_locks
         self._unserved = unserved
         self._started_s = monotonic()
         self._recipes = recipes
@@ -211,6 +222,8 @@ class Console:
         yield "GET", f"{PATH}/timeouts", partial(self._get_records, ListTimeouts)
         yield "GET", f"{PATH}/connections", self._get_connections
         yield "GET", f"{PATH}/recipes", self._get_recipes
+        yield "GET", f"{PATH}/session-locks", self._get_session_locks
+        yield "GET", f"{PATH}/tree", self._get_tree
         yield "GET", f"{PATH}/usage.csv", self._get_usage_csv
         yield "GET", f"{PATH}/plans", self._get_plans
         yield "GET", f"{PATH}/tenants", self._get_tenants
@@ -292,12 +305,7 @@ class Console:
         if query.kind in FINDERS:
             locks, cursor = await self._scan(caller, query, query.cursor)
             return json_of({"found": FINDERS[query.kind](locks), "looked_at": len(locks), "cursor": cursor})
-        self._charge_caller(request)
-        self._directory.check_fresh()
-        tenant = self._directory.visible_tenant(caller.tenant, query.tenant)
-        if tenant.number == OPERATOR:
-            raise InvalidArgument("the operator has no jobs or queues: specify a tenant")
-        check_permission(caller.principal, KeyRole.READ, query.prefix)
+        tenant = self._tenant_to_read(self._charge_caller(request), query.tenant, query.prefix)
         prefix, after, charged = query.prefix, query.cursor, caller.tenant != OPERATOR
         if query.kind == "queues":
             queues = self._recipes.queues(tenant.number, RECIPES_PER_PAGE, prefix=prefix, after=after, charged=charged)
@@ -306,6 +314,25 @@ class Console:
             tenant.number, RECIPES_PER_PAGE, prefix=prefix, after=after, only_troubled=query.troubled, charged=charged
         )
         return json_of(jobs_response(jobs, tenant))
+
+    async def _get_session_locks(self, request: Request) -> ASGIApp:
+        caller, query = self._charge_caller(request), read_query(request, _SessionQuery)
+        tenant, charged = self._tenant_to_read(caller, query.tenant, ""), caller.tenant != OPERATOR
+        return json_of(await self._related_locks.of_session(tenant.number, bytes.fromhex(query.id), charged=charged))
+
+    async def _get_tree(self, request: Request) -> ASGIApp:
+        caller, query = self._charge_caller(request), read_query(request, _LockQuery)
+        tenant, charged = self._tenant_to_read(caller, query.tenant, query.name), caller.tenant != OPERATOR
+        return json_of(await self._related_locks.in_tree(tenant, query.name, caller.principal.prefix, charged=charged))
+
+    def _tenant_to_read(self, caller: Caller, tenant_id: str, prefix: str) -> Tenant:
+        """Return a tenant, after checking that the caller may read its locks under ``prefix``."""
+        self._directory.check_fresh()
+        tenant = self._directory.visible_tenant(caller.tenant, tenant_id)
+        if tenant.number == OPERATOR:
+            raise InvalidArgument("the operator has no jobs, queues or locks: specify a tenant")
+        check_permission(caller.principal, KeyRole.READ, prefix)
+        return tenant
 
     async def _scan(self, caller: Caller, query: _RecipeQuery, cursor: str) -> tuple[list[admin.LockDetail], str]:
         """Return the next pages of the lock list, and the cursor after them. Each page is charged."""

@@ -18,7 +18,7 @@ def test_page_shows_a_cycle_while_it_lasts_and_afterwards(served, browser, tmp_p
     names, both_hold = ["accounts/ada", "accounts/<b>bob</b>"], threading.Barrier(2)
     browser.sign_in(key)
     browser.open("deadlocks")
-    browser.one("p", "No deadlock was detected in the last hour.")
+    browser.one("p", "No deadlock was detected since this router started")
 
     def transfer(first, second):
         with client.lock(first):

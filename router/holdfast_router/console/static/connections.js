@@ -45,18 +45,21 @@ export const connections = {
       ],
     }));
     const { me, params } = scope;
+    const isOwnKeyOnly = !me.operator && (me.role !== "admin" || me.prefix !== "");
+    const where = `${isOwnKeyOnly ? " with this key" : ""}${coverage.missing ? " to the routers that responded" : ""}`;
+    const empty = `No ${params.text ? "matching " : ""}client is connected${where}.`;
     const isCut = total > rows.length;
     const input = h("input", { type: "search", name: "text", value: params.text, maxlength: 256, "aria-keyshortcuts": "/" });
     return [
       searchForm(scope, [field(`${scope.tenant ? "Address" : "Tenant, address"}, key, process, version or router`, input), h("button", {}, "Search")]),
       partial(coverage, "The connections"),
-      sortable(scope, "Connections", columnsOf(scope), rows, params.text ? "No connection matches." : "No client is connected.", { order: ORDER, isSorted: true }),
+      sortable(scope, "Connections", columnsOf(scope), rows, empty, { order: ORDER, isSorted: true }),
       isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),
       isCut && limitOf(scope) < LIMIT_MAX && showMore(scope, limitOf(scope) + PAGE),
       hint(
         "SDKs, agents, commands and Redis clients have a row for each open connection. HTTP and gRPC callers have a row for each key, " +
           "host and process while a request is in flight or began in the last minute, so an idle one may have exited.",
-        !me.operator && (me.role !== "admin" || me.prefix !== "") && " Only administrators can see the connections of other keys.",
+        isOwnKeyOnly && " Only administrators can see the connections of other keys.",
       ),
       hint(
         "An agent's row has the agent's own version. For the versions of its processes, run ",

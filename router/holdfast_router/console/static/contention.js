@@ -31,7 +31,8 @@ export function contendedTable(scope, found, { brief = false } = {}) {
     cells: columns.map(([, , cell]) => cell(one)),
   }));
   const heads = columns.map(([title, kind, , by]) => [title, kind, by]);
-  const empty = "No client waited for a lock in the last minute.";
+  let empty = `No client waited for a lock ${prefixOf(scope) ? "with this prefix " : ""}in the last minute.`;
+  if (found.missing_groups?.length) empty = "No wait was found in the groups that responded.";
   const order = { by: "waited_ms", descending: true };
   return [
     found.missing_groups?.length > 0 &&

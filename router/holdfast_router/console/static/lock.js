@@ -10,6 +10,7 @@ import { loadRecords, lossTable, timeoutTable } from "./losses.js";
 import { noHistory, rangeChoice, rangeOf } from "./range.js";
 import { sortable } from "./sorting.js";
 import { loadTraces, searchLimit, traceLinks } from "./traces.js";
+import { loadTree, treePanels, waitingText } from "./tree.js";
 import { rowsOf, showMore } from "./view.js";
 
 const PAST_SHOWN = 10;
@@ -173,7 +174,8 @@ export const lock = {
       const asked = { tenant, action: "lock", target: name, limit: AUDITED_SHOWN };
       scope.kept.audited ??= (await orNote(admin("audit.list", asked))).records;
     }
-    return { ...found, recorded, job: await cached(scope.kept, "job", JOB_EVERY_MS, () => loadJob(scope, found.lock)) };
+    const job = await cached(scope.kept, "job", JOB_EVERY_MS, () => loadJob(scope, found.lock));
+    return { ...found, recorded, job, tree: await loadTree(scope, found) };
   },
   view(scope, found) {
     const { lock, waiters, past } = found;
@@ -185,12 +187,13 @@ export const lock = {
       h(
         "div",
         { class: "toolbar" },
-        h("p", { class: "lead" }, lock.waiters ? `${number(lock.waiters)} waiting` : "No waiters"),
+        h("p", { class: "lead" }, waitingText(lock, found.tree)),
         h("a", { href: scope.to("traces", { lock: lock.name, ...rangeOf(scope, "24h").params }) }, "Traces of this lock"),
         lock.holder_count > 0 && action("Break lock …", breakLock),
         lock.marks.length > 0 && action("Remove marks …", unmark),
       ),
       holders(scope, lock),
+      treePanels(scope, found),
       waiters.length > 0 && queue(scope, lock, waiters),
       found.job && jobPanel(found.job),
       lock.marks.length > 0 && marks(lock),

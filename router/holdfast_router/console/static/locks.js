@@ -76,6 +76,7 @@ export const locks = {
     if (prefixOf(scope)) empty = "No locks with this prefix are in use.";
     if (sortedBy(scope) === "age") empty = "No such locks are held.";
     if (cursorOf(scope)) empty = "There are no further locks.";
+    if (incomplete_groups.length) empty = "No lock was found in the groups that responded.";
     return [
       search(scope),
       incomplete(incomplete_groups),
