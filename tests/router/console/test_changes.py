@@ -85,7 +85,7 @@ def replace_with_writer(served, name):
 def test_break_is_refused_if_its_holders_have_changed(served, browser):
     grants = open_break(served, browser, "changed", 2)
     for at, (text, grant) in enumerate(zip(sorted(browser.texts("dialog li")), grants, strict=True)):
-        assert f"reader {at} token {grant['token']}" in text
+        assert f"reader {at} (token {grant['token']}" in text
     assert browser.violations() == []
     writer = replace_with_writer(served, "changed")
     confirm(browser)
@@ -105,7 +105,7 @@ def test_break_of_many_holders_says_when_the_lock_passes_on_and_can_be_hastened(
     grants = open_break(served, browser, "crowded", 30)
     with delayed(browser, "lock.break"):
         late = served.acquire("crowded", mode="shared")["token"]
-    browser.one("#news.result", "in 9 min")
+    browser.one("#news.result", "passes on when its holders stop, or else in")
     assert holders(served, "crowded") == {grant["token"]: "forced" for grant in grants} | {late: ""}
     served.admin("lock.break", tenant="shop", name="crowded", token=late)
     browser.one("main .note", "The lock passes on")

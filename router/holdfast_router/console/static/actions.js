@@ -164,5 +164,5 @@ export const withoutWaiting = (who) =>
   h("label", { class: "check" }, h("input", { type: "checkbox", name: "now" }), `Do not wait for ${who}. Two holders may then run at ` +
     "the same time, and only fencing tokens protect your data.");
 
-/** Return the latest time at which a lease with `ms` left ends, as in "in 9 min at the latest (14:05:10)". */
-export const atTheLatest = (ms) => `in ${duration(ms)} at the latest (${absolute(Date.now() + ms)})`;
+/** Return the latest time at which a lease with `ms` left ends, as in "in 9 min (by 14:05:10)". */
+export const atTheLatest = (ms) => `in ${duration(ms)} (by ${absolute(Date.now() + ms)})`;

@@ -124,7 +124,7 @@ export const keys = {
 };
 
 const warning = (text) => h("p", { class: "problem" }, text);
-const described = (tenant, key) => h("p", {}, own(key.name), ` ${key.id} of ${tenant.id}, created ${absolute(key.created_ms)}`);
+const described = (tenant, key) => h("p", {}, own(key.name), ` ${key.id} (tenant ${tenant.id}), created ${absolute(key.created_ms)}`);
 
 function create(scope, tenant) {
   const isOperator = tenant.id === "operator";

@@ -205,10 +205,10 @@ export const lock = {
 
 /** Return when a lock passes on whose holders can no longer renew it. */
 const passesOn = ({ holders }) =>
-  `The lock passes on when ${holders.length > 1 ? "its holders stop" : "its holder stops"}, ` +
+  `The lock passes on when ${holders.length > 1 ? "its holders stop" : "its holder stops"}, or else ` +
   `${atTheLatest(Math.max(...holders.map((one) => one.remaining_ms)))}. To free it now, break it and select "Do not wait".`;
 
-const named = (scope, name) => h("p", {}, own(name, { class: "own all" }), ` of ${scope.tenant}`);
+const named = (scope, name) => h("p", {}, h("strong", {}, own(name, { class: "own all" })), ` (tenant ${scope.tenant})`);
 const reread = (scope, { name }) => admin("lock.show", { tenant: scope.asked, name });
 const kindsOf = (lock) => lock.marks.map((one) => one.kind).sort().join(", ");
 
@@ -261,7 +261,8 @@ export function forgetJob(scope, { name, started_s }) {
 function breakLock(scope, lock) {
   const tokensOf = ({ holders }) => holders.map((one) => one.token).sort((one, other) => one - other);
   const tokens = tokensOf(lock);
-  const holder = (one) => h("li", {}, ownerOf(one, { class: "own all" }), ` token ${one.token}, `, modeOf(one, lock), " ", origin(one));
+  const holder = (one) =>
+    h("li", {}, ownerOf(one, { class: "own all" }), ` (token ${one.token}, `, modeOf(one, lock), ")", h("div", { class: "hint" }, origin(one)));
   const unlisted = lock.holder_count - tokens.length;
   let present;
   change(scope, {

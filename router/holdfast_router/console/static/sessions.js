@@ -125,7 +125,7 @@ function end(scope, session) {
   change(scope, {
     title: "End this session?",
     text: [
-      h("p", {}, session.metadata && own(session.metadata), " ", h("small", {}, session.session), ` of ${scope.tenant}`),
+      h("p", {}, session.metadata && own(session.metadata), " ", h("small", {}, session.session), ` (tenant ${scope.tenant})`),
       h("p", {}, `The program is notified that it must stop, and loses the session's locks (${number(session.held)} held).`),
     ],
     fields: [reason("the program"), withoutWaiting("the program")],
@@ -136,7 +136,7 @@ function end(scope, session) {
     done: (given) =>
       "now" in given
         ? "The session was ended"
-        : `The session was ended. Its locks pass on when the program stops, ${atTheLatest(session.ttl_ms)}. To free them now, end it ` +
+        : `The session was ended. Its locks pass on when the program stops, or else ${atTheLatest(session.ttl_ms)}. To free them now, end it ` +
           'again and select "Do not wait".',
     check: "Check whether this page shows the session as ended, or no longer lists it.",
   });
