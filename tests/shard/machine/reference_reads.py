@@ -192,7 +192,7 @@ class Reads:
         rows = [
             [
                 lease.session, lease.client.number, lease.number, lease.ttl, lease.deadline - book.clock,
-                len(book.holds_of(lease)), len(book.waiters_of(lease)), lease.metadata, "",
+                len(book.holds_of(lease)), len(book.waiters_of(lease)), lease.metadata, "", int(lease.revoked),
             ]
             for lease in found[:limit]
         ]  # fmt: skip
