@@ -64,11 +64,11 @@ def test_connections_have_a_row_for_each_program_and_none_for_the_browser(served
 
 
 def test_totals_of_a_period_agree_with_its_lists(served: Served, browser: Browser, visitor: Visitor) -> None:
-    def check(since_ms: int, until_ms: int, covered: range) -> None:
+    def check(since_ms: int, until_ms: int, step_ms: int, step: str) -> None:
         since, until = (datetime.fromtimestamp(ms / 1000, UTC).isoformat() for ms in (since_ms, until_ms))
         browser.open(f"period?{urlencode({'since': since, 'until': until})}")
-        browser.one(".covered", "in steps of 10 s")
-        count = sum(at_ms in covered for at_ms in times)
+        browser.one(".covered", f"in steps of {step}")
+        count = sum(since_ms <= at_ms < until_ms + -until_ms % step_ms for at_ms in times)
         assert (browser.facts()["Lost locks"], len(browser.rows("Lost locks"))) == (str(count), count)
 
     def lose(name: str) -> None:
@@ -88,7 +88,8 @@ def test_totals_of_a_period_agree_with_its_lists(served: Served, browser: Browse
     browser.sign_in(own.shop)
     start_ms = min(times) - min(times) % STEP_MS
     for until_ms in (start_ms + STEP_MS, start_ms + 500):
-        check(start_ms, until_ms, range(start_ms, start_ms + STEP_MS))
+        check(start_ms, until_ms, STEP_MS, "10 s")
+    check(start_ms - 7_200_000, start_ms + 1, 300_000, "5 min")  # Steps of 10 s are kept only for an hour.
 
 
 def test_rejected_traces_are_those_of_rejected_requests(served: Served, browser: Browser) -> None:

@@ -67,7 +67,7 @@ export const period = {
       panel("Lost locks", lossTable(scope, lost, covered), lost.cursor && link("All lost locks →", "losses"), dropped(lost)),
       panel("Timed-out waits", timeoutTable(scope, timeouts, covered), timeouts.cursor && link("All timeouts →", "losses"), dropped(timeouts)),
       panel("Slowest traces", traceTable(scope, traces.slice(0, SHOWN)), traces.length > SHOWN && link("All traces →", "traces"), more && searchLimit()),
-      hint("The total of timeouts includes the claims of idle workers, which are not listed. It omits the waits that were cancelled early."),
+      timeouts.records.some((one) => one.reason === "cancelled") && hint("The total of timeouts omits the waits that were cancelled."),
     ];
   },
 };
