@@ -14,6 +14,7 @@ from holdfast._client.negative_cache import NegativeCache
 from holdfast.core.agent.refusals import lock_refusal_of
 from holdfast.core.call import Call, NullWaiter
 from holdfast.core.client import ClientCore
+from holdfast.core.local_refusals import failure_cause
 from holdfast.core.trace import TraceContext
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Unavailable
 from holdfast_common.protocol.agent import IDLE_LOCKS, AgentMsg, Granted, Held
@@ -187,6 +188,7 @@ class Reply:
             # No router was available because the API key has been rejected, so report that instead.
             definite, exception = exception.definite, copy(self.upstream.refusal)
             exception.definite = definite
+        self.upstream.core.local_refusals.add(self.upstream.core, failure_cause(exception))
         self.outlet.send(_REFUSED, 0, self.request_id, encode(lock_refusal_of(exception)))
         if self.span is not None:
             self.span.end(exception)

@@ -32,7 +32,6 @@ def get(name: str, reply: Reply) -> None:
         return
     reads = upstream.pending_reads
     if len(reads) >= READS_MAX and not upstream.reads_by_group.admit(upstream.core, name, reads.values(), READS_MAX):
-        upstream.core.local_refusals.add(upstream.core, "overloaded")
         raise Overloaded(f"too many pending reads for this API key in one group (limit: {READS_MAX})", 1000)
     upstream.event_counts["cache_reads.miss"] += 1
     reads[reply] = name

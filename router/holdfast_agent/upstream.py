@@ -60,7 +60,7 @@ class KeyTransport(AsyncTransport):
         self.welcome: Welcome | None = None
         """The router's latest WELCOME, or None before the first connection."""
         self.flush_delay: FlushDelay
-        self.core.actor = "the agent"
+        self.core.actor, self.core.relays_calls = "the agent", True
         self.keys = self._logins.keys = TransportKeys(api_key, self.replacement_key)
         self.successors: dict[KeyTransport, None] = {}
         """The transports of the keys to which processes have changed from this one, oldest first."""

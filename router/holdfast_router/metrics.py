@@ -6,6 +6,7 @@ Tenants and groups are used as labels, because the operator controls their numbe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from heapq import nlargest
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from holdfast_common.servers.expiry import Source
 from holdfast_common.servers.telemetry.metrics import Instruments, Observations, Observe, observe_value
 
 from .admission.limiter import RateLimiter
+from .admission.meters import Meters
 from .dispatch.group import GroupDispatch
 from .dispatch.queues import SendQueue
 from .meta.directory import Directory
@@ -85,8 +87,13 @@ class Metrics:
         )
         counter(
             "tenant.refusals",
-            self._observe_refusals,
-            "Operations that routers rejected or could not finish, by `reason`",
+            partial(self._observe_refusals, "reason", Meters.refusals),
+            "Calls that routers rejected or could not finish, by `reason`",
+        )
+        counter(
+            "tenant.quota_refusals",
+            partial(self._observe_refusals, "quota", Meters.share_refusals),
+            "Calls that failed because a `quota` was used up: `held`, `waiters` or `sessions`",
         )
         counter(
             "key.operations",
@@ -179,16 +186,16 @@ class Metrics:
             if charged := self._limiter.charged(tenant_number):
                 yield Observation(charged, {"tenant": tenant.id})
 
-    def _observe_refusals(self) -> Observations:
+    def _observe_refusals(self, label: str, read: Callable[[Meters, int], dict[str, int]]) -> Observations:
         meters = self._directory.meters
         for tenant_number in list(meters.tenants):
             if (tenant := self._directory.tenants.get(tenant_number)) is not None:
-                for reason, operations in meters.refusals(tenant_number).items():
-                    yield Observation(operations, {"tenant": tenant.id, "reason": reason})
+                for reason, operations in read(meters, tenant_number).items():
+                    yield Observation(operations, {"tenant": tenant.id, label: reason})
 
     def _observe_keys(self) -> Observations:
         rows = [
-            (tenant.id, key, meter.counts)
+            (tenant.id, key, (*meter.counts, meter.quota_refusals))
             for tenant_number, meters in self._directory.meters.tenants.copy().items()
             if (tenant := self._directory.tenants.get(tenant_number)) is not None
             for key, meter in meters.keys.copy().items()

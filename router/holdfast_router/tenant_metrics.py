@@ -27,7 +27,15 @@ from holdfast_common.servers.telemetry.histogram import Durations
 from holdfast_common.servers.telemetry.metrics import histogram_lines, sample_line
 
 from .admin.recipes import RecipeReader
-from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, key_visibility_filter, router_refusals
+from .admin.usage import (
+    TOTALS_BOUNDS_MS,
+    UsageAdmin,
+    column_sums,
+    group_sums,
+    key_visibility_filter,
+    quota_refusals,
+    router_refusals,
+)
 from .admission.limiter import ADMITTED, OUTCOMES
 from .admission.pool_slots import PoolSlots
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
@@ -182,7 +190,7 @@ class TenantMetrics:
         if router_usage is not None:
             _add_routers(page, router_usage, key_visibility_filter(tenant, principal))
         if groups is not None:
-            _add_groups(page, groups)
+            _add_groups(page, groups, router_usage)
         for gauge in recipes or ():
             page.add_series(*gauge)
         by_router = [
@@ -231,9 +239,11 @@ def _add_routers(page: _Page, router_usage: ReportedUsage, is_shown: Callable[[s
     }
     help_text = "Operations admitted, or rejected by a tenant quota or because of overload"
     page.add_by_label("outcome", "admission_operations_total", help_text, outcomes)
-    help_text = "Operations that routers rejected or could not complete, by reason"
+    help_text = "Calls that routers rejected or could not complete, by reason"
     page.add_by_label("reason", "tenant_refusals_total", help_text, refusals)
     kinds = ("read", "write", "administration", "refused")
+    by_quota = router_usage.quota_refusals_by_key
+    refused = {each.key: sum(each.counts[3:]) + by_quota.get(each.key, 0) for each in router_usage.keys}
     page.add_series(
         "key_operations_total",
         "Operations by API key",
@@ -241,21 +251,22 @@ def _add_routers(page: _Page, router_usage: ReportedUsage, is_shown: Callable[[s
             ({"key": each.key, "kind": kind}, count)
             for each in router_usage.keys
             if is_shown(each.key)
-            for kind, count in zip(kinds, (*each.counts[:3], sum(each.counts[3:])), strict=True)
+            for kind, count in zip(kinds, (*each.counts[:3], refused[each.key]), strict=True)
         ),
     )
 
 
-def _add_groups(page: _Page, groups: list[GroupUsage]) -> None:
+def _add_groups(page: _Page, groups: list[GroupUsage], router_usage: ReportedUsage | None) -> None:
     sums = group_sums(groups)
     totals = sums.totals
-    page.add_value("tenant_writes_total", "Operations written to the log", totals.writes)
+    page.add_value("tenant_writes_total", "Writes that are billed", totals.writes)
     page.add_value("tenant_grants_total", "Locks granted", totals.grants)
     page.add_value("tenant_lock_seconds_total", "Total time for which locks were held", totals.lock_ms / 1000)
     ends = {reason.name.lower(): totals.ends[reason] for reason in _END_REASONS}
     page.add_by_label("reason", "tenant_holds_ended_total", "Holds that have ended, by reason", ends)
-    help_text = "Operations that groups rejected, by exceeded quota"
-    page.add_by_label("quota", "tenant_quota_refusals_total", help_text, sums.refusals)
+    if router_usage is not None:  # A part of the sum would look like a reset of the counter.
+        help_text = "Calls that were rejected, by exceeded quota"
+        page.add_by_label("quota", "tenant_quota_refusals_total", help_text, quota_refusals(router_usage, sums))
     page.add_value("tenant_timeouts_total", "Acquires whose wait timed out", sums.timeouts)
     help_text = "Other acquires that found the lock held and were not granted, by reason"
     page.add_by_label("reason", "tenant_acquires_failed_total", help_text, sums.failed)

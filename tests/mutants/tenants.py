@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from holdfast_shard.machine.handlers import dispatch
 from holdfast_shard.machine.meta_state import key_use, share_rules
 from holdfast_shard.machine.meta_state.quota_shares import QuotaShares
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -56,5 +57,8 @@ MUTANTS = (
         Promise.COUNTED,
         patch(key_use, "_sum", lambda _, new: new),
         (Simulation("recipes"), _KEY_USE),
+    ),
+    Mutant(
+        "usage: every attempt is billed", Promise.COUNTED, patch(dispatch, "_is_billed", lambda *_: True), (_MODEL,),
     ),
 )  # fmt: skip

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from holdfast.core.base_hold import HELD
 from holdfast.core.call import Answer, CoordinatingCall
+from holdfast.core.local_refusals import Step
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import Waiter, complete
@@ -37,17 +38,21 @@ class Parallel:
         self.trace: TraceContext | None = transport.trace
 
     async def traced(self, operation: str, name: str, work: Callable[[], Awaitable[T]]) -> T:
-        """Run ``work`` as one span, if the program has telemetry."""
+        """Run ``work`` as one call: one span if the program has telemetry, and at most one refusal."""
         reporter, running = self._transport.reporter, work()
         if reporter is not None:
             running = reporter.call(operation, name, running, partial(setattr, self, "trace"))
-        return await running
+        try:
+            return await running
+        except HoldfastError as error:
+            self._transport.core.count_failure(error)
+            raise
 
     async def acquire(self, operation: str, name: str, work: Callable[[], Awaitable[None]]) -> None:
         """Run ``work`` as one span, and count it as one acquire however many requests it sends."""
         reporter = self._transport.reporter
         if reporter is None:
-            await work()
+            await self.traced(operation, name, work)
             return
         try:
             await self.traced(operation, name, work)
@@ -75,7 +80,7 @@ class Parallel:
                 await self.wait_for_change()
 
 
-class Pending:
+class Pending(Step):
     """A waiter that stores its result or error. Unlike a future, it does not have to be awaited."""
 
     def __init__(self, parallel: Parallel) -> None:

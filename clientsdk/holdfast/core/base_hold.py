@@ -408,7 +408,7 @@ class BaseHold(AbstractHold):
 
     def _on_release_error(self, error: HoldfastError) -> None:
         waiter, self._waiter = self._waiter, None
-        fail(waiter, error)
+        self.core.fail_call(waiter, error)
         if isinstance(error, Rejected):
             self.core.retry_after(RETRY_MS_MAX, self._retry_release)
 

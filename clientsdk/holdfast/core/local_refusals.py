@@ -1,16 +1,31 @@
-"""Reports the operations that a client or an agent rejects itself, so that the tenant's usage includes them."""
+"""Reports the calls that fail in a client or an agent, so that the tenant's usage includes them.
+
+Servers see only attempts. The client alone knows whether a rejected attempt was the last one of its call.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
+from holdfast.errors import OutcomeUnknown, Overloaded, QuotaExceeded, Throttled, Unavailable
 from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.messages import LOCAL_REFUSALS_MAX, Msg
+from holdfast_common.protocol.messages import LOCAL_REFUSALS_GAP_MS, LOCAL_REFUSALS_MAX, Msg
+from holdfast_common.protocol.usage import OTHER_LIMIT, SHARE_REFUSALS
 
 from .runtime import Runtime
 
-REPORT_GAP_MS: Final = 1000.0
-"""The shortest time between two reports, apart from the last one of a client that closes."""
+_CAUSES: Final = {Overloaded: "overloaded", Unavailable: "unavailable", OutcomeUnknown: "outcome_unknown"}
+
+
+def failure_cause(error: BaseException) -> str:
+    """Return the cause under which a call that has failed with ``error`` counts as a refusal, or an empty string."""
+    if isinstance(error, QuotaExceeded):
+        return error.which if error.which in SHARE_REFUSALS else OTHER_LIMIT
+    return error.quota if isinstance(error, Throttled) else _CAUSES.get(type(error), "")
+
+
+class Step:
+    """The base of a waiter for one of a call's several requests. Its failure need not be that of the call."""
 
 
 class LocalRefusals:
@@ -23,9 +38,10 @@ class LocalRefusals:
         self._is_pausing = False
 
     def add(self, runtime: Runtime, cause: str) -> None:
-        """Count a rejection, whose cause is ``forbidden`` or ``overloaded``."""
-        self._counts[cause] = min(self._counts.get(cause, 0) + 1, LOCAL_REFUSALS_MAX)
-        self.report(runtime)
+        """Count a failed call, unless ``cause`` is empty."""
+        if cause:
+            self._counts[cause] = min(self._counts.get(cause, 0) + 1, LOCAL_REFUSALS_MAX)
+            self.report(runtime)
 
     @property
     def is_pending(self) -> bool:
@@ -39,7 +55,7 @@ class LocalRefusals:
         """
         if not self._is_pausing and not runtime.closing and self.send(runtime):
             self._is_pausing = True
-            runtime.after(REPORT_GAP_MS, lambda: self._resume(runtime))
+            runtime.after(LOCAL_REFUSALS_GAP_MS, lambda: self._resume(runtime))
 
     def send(self, runtime: Runtime) -> bool:
         """Send the counts without waiting for the end of the gap. Return whether a report was sent."""

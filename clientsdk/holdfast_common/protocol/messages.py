@@ -11,7 +11,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 import msgspec
 
@@ -190,6 +190,8 @@ class Hello(Struct, array_like=True):
     """Whether the client accepts REBALANCE messages."""
     admin_version: str = ""
     """The version of an administration client. Its ``agent`` is exactly "admin"."""
+    reports_failures: bool = False
+    """Whether the client reports its failed calls in REJECTED, so that the router need not count their attempts."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "key")
@@ -444,9 +446,11 @@ decode_hello = decoder(Hello)
 decode_unserved_groups = decoder(list[int])
 decode_welcome = decoder(Welcome)
 decode_refusal = decoder(Refusal)
+LOCAL_REFUSALS_GAP_MS: Final = 1000.0
+"""The shortest time between two REJECTED messages, apart from the last one of a client that closes."""
 LOCAL_REFUSALS_MAX: Final = 1_000_000
 """The highest count in one REJECTED message."""
-_LocalRefusals = dict[Literal["forbidden", "overloaded"], Annotated[int, msgspec.Meta(ge=0, le=LOCAL_REFUSALS_MAX)]]
+_LocalRefusals = dict[str, Annotated[int, msgspec.Meta(ge=0, le=LOCAL_REFUSALS_MAX)]]
 decode_local_refusals = decoder(_LocalRefusals)
 decode_level = decoder(int)
 decode_tenants = decoder(list[int])

@@ -7,14 +7,15 @@ from typing import Final
 
 from holdfast_common.protocol import history
 from holdfast_common.protocol.history import Point
-from holdfast_common.protocol.usage import ROUTER_FAILURE_CAUSES
+from holdfast_common.protocol.usage import ROUTER_FAILURE_CAUSES, SHARE_REFUSALS
 from holdfast_common.servers.history import Outbox
 from holdfast_common.servers.telemetry.histogram import BOUNDS_S, Durations
 
 from ..admission.limiter import ADMITTED, RateLimiter
 from ..admission.meters import Meters
 
-_NAMES: Final = (history.ADMITTED, history.SURCHARGED, *(history.REFUSED + cause for cause in ROUTER_FAILURE_CAUSES))
+_CAUSES: Final = (*ROUTER_FAILURE_CAUSES, *SHARE_REFUSALS)
+_NAMES: Final = (history.ADMITTED, history.SURCHARGED, *(history.REFUSED + cause for cause in _CAUSES))
 _ZEROS: Final = (0,) * (len(_NAMES) + len(BOUNDS_S) + 1)
 
 
@@ -39,7 +40,8 @@ class RouterSource:
     def _read(self, tenant: int) -> tuple[int, ...]:
         admitted, requests = self._limiter.counts.get(tenant, {}).get(ADMITTED, 0), self._requests.get(tenant)
         buckets = _ZEROS[len(_NAMES) :] if requests is None else requests.counts
-        return admitted, self._limiter.charged(tenant) - admitted, *self._meters.refusals(tenant).values(), *buckets
+        refusals = self._meters.refusals(tenant) | self._meters.share_refusals(tenant)
+        return admitted, self._limiter.charged(tenant) - admitted, *refusals.values(), *buckets
 
     def forget(self, tenants: Iterable[int]) -> None:
         for tenant in tenants:

@@ -50,6 +50,7 @@ from holdfast_common.protocol.frames import (
 from holdfast_common.protocol.layout import Layout
 from holdfast_common.protocol.levels import (
     BACKUPS_LEVEL,
+    CALL_COUNTS_LEVEL,
     CLUSTER_ACTIONS_LEVEL,
     CLUSTER_CHANGES_LEVEL,
     FAILURE_COUNTS_LEVEL,
@@ -74,6 +75,7 @@ from holdfast_common.protocol.tenants import DEFAULT_POOL, OPERATOR, Quotas
 from holdfast_common.protocol.usage import (
     TENANTS_PER_READ_MAX,
     WITH_KEYS,
+    decode_call_router_report,
     decode_full_router_report,
     decode_router_report,
 )
@@ -391,7 +393,9 @@ class MetaMachine(BaseMachine):
     def _on_router_report(self, encoded: bytes) -> int:
         try:
             report = (
-                decode_full_router_report(encoded)
+                decode_call_router_report(encoded)
+                if self.level >= CALL_COUNTS_LEVEL
+                else decode_full_router_report(encoded)
                 if self.level >= FAILURE_COUNTS_LEVEL
                 else decode_router_report(encoded)
             )

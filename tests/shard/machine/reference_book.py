@@ -451,7 +451,8 @@ class Book:
 
     def refuse(self, tenant: int, status: Status, share: int) -> tuple[int, int, int, object]:
         """Reject a request because one of the tenant's quota shares is used up."""
-        self.diaries[tenant].refusals.append(status)
+        if self.level < 10:
+            self.diaries[tenant].refusals.append(status)
         if status == Status.QUOTA_HELD:
             self.recall_all(tenant)
         return (status, 0, 0, share)
@@ -547,6 +548,8 @@ class Book:
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
         lease = waiter.lease
         reason = lease.dead or reason
+        if self.level >= 10 and reason == Reason.TIMED_OUT and not lease.revoked:
+            self.diaries[lease.client.tenant].writes += 1
         self.dequeue(waiter)
         if reason != Reason.RELEASED and not (lease.session and (lease.dead or lease.revoked)):
             lease.change += 1
@@ -584,6 +587,7 @@ class Book:
 
     def _grant_ticket(self, waiter: Waiter, name: Name) -> Hold:
         lease = waiter.lease
+        self.diaries[name[0]].writes += self.level >= 10
         self.dequeue(waiter)
         hold = Hold(
             name, lease, waiter.seq, self.token(name[0]), waiter.mode, waiter.permits, waiter.capacity,

@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 import holdfast.sync
-from holdfast_common.protocol.levels import NEWEST
+from holdfast_common.protocol.levels import NEWEST, SERVING_LEVEL
 from loadtests.harness.filler import Filler
 from loadtests.harness.used import HELD, hold_locks
 from loadtests.scale.long_logs import PADDING
@@ -64,7 +64,7 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
         install(TODAY, SERVERS)
         reload_agents(ROOT)
         done = servers.run("upgrade", "--yes")
-        assert done.stdout == f"the cluster is at level {NEWEST}, as before\n", done.stderr
+        assert done.stdout == f"the cluster is at level {NEWEST}, it was at {SERVING_LEVEL}\n", done.stderr
         check_callers()
 
         assert servers.result_of("backup", str(tmp_path / "backup"))["level"] == NEWEST
@@ -85,7 +85,7 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
 
         servers.stop("node-3")
         servers.start("node-3", before)
-        assert b"listening" in servers.running["node-3"].stdout.readline()
+        assert servers.running["node-3"].wait(60) == 3
 
 
 @pytest.mark.long

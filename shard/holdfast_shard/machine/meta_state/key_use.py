@@ -19,11 +19,15 @@ from holdfast_common.protocol.usage import (
     REPORTERS_MAX,
     REVOKED_KEYS_MAX,
     ZERO_CAUSE_COUNTS,
+    ZERO_QUOTA_COUNTS,
+    CallRouterReport,
+    CallTenantReport,
     CauseCounts,
     Counts,
     FullRouterReport,
     FullTenantReport,
     KeyCounts,
+    QuotaCounts,
     ReportedUsage,
     RouterReport,
     TenantReport,
@@ -47,6 +51,16 @@ class _Row(msgspec.Struct, array_like=True, frozen=True):
     """For each router, the operations per second and the group clock time at which that rate expires."""
     refusals: CauseCounts = ZERO_CAUSE_COUNTS
     """The rejections that are not counted for a key. Snapshots omit the field until there is one, from level 5 on."""
+    quota_refusals: QuotaCounts = ZERO_QUOTA_COUNTS
+    """The calls that failed with ``QuotaExceeded``. Snapshots omit this field and the next until there is one, from
+    level 10 on."""
+    quota_refusals_by_key: dict[str, int] = {}
+
+    def stored(self) -> object:
+        """Return the row without the last fields that are unused, and that lower levels do not have."""
+        if any(self.quota_refusals):
+            return self
+        return msgspec.structs.astuple(self)[: -2 if any(self.refusals) else -3]
 
 
 _decode_reporters = decoder(dict[str, int])
@@ -62,7 +76,9 @@ class KeyUse:
         self.rates_until_ms = 0
         """The group clock time by which all reported rates have expired. Not replicated."""
 
-    def add(self, report: RouterReport | FullRouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
+    def add(
+        self, report: RouterReport | FullRouterReport | CallRouterReport, tenants: Mapping[int, Tenant], clock_ms: int
+    ) -> None:
         """Add a router's report. A duplicate report is ignored."""
         if report.seq <= self._last_seq_by_router.get(report.router, 0):
             return
@@ -93,7 +109,14 @@ class KeyUse:
         self.rates_until_ms = clock_ms + RATE_VALID_MS
         rates[router] = (report.rate, self.rates_until_ms)
         refusals = _sum(row.refusals, report.refusals) if isinstance(report, FullTenantReport) else row.refusals
-        self._rows[report.tenant] = _Row(report.tenant, counts, valid + revoked, rates, refusals)
+        quota_refusals, by_key = row.quota_refusals, row.quota_refusals_by_key.copy()
+        if isinstance(report, CallTenantReport):
+            for key_id, refused in report.quota_refusals.items():
+                quota_refusals = _sum(quota_refusals, refused)
+                by_key[key_id] = min(by_key.get(key_id, 0) + sum(refused), TOKEN_MAX)
+        kept = valid + revoked
+        by_key = {each.key: by_key[each.key] for each in kept if by_key.get(each.key)}
+        self._rows[report.tenant] = _Row(report.tenant, counts, kept, rates, refusals, quota_refusals, by_key)
 
     def remove(self, tenant: int) -> None:
         self._rows.pop(tenant, None)
@@ -101,12 +124,13 @@ class KeyUse:
     def tenant_usage(self, tenant: int, clock_ms: int, *, with_keys: bool) -> ReportedUsage:
         row = self._rows.get(tenant) or _Row(tenant)
         rate = sum(rate for rate, until_ms in row.rates.values() if until_ms > clock_ms)
-        return ReportedUsage(row.counts, rate, row.keys if with_keys else [], row.refusals)
+        keys, by_key = (row.keys, row.quota_refusals_by_key) if with_keys else ([], {})
+        return ReportedUsage(row.counts, rate, keys, row.refusals, row.quota_refusals, by_key)
 
     def rows(self) -> tuple[int, Iterator[object]]:
         """Return the number of snapshot rows, and the rows. They are built lazily, but show the state at this call."""
         rows = list(self._rows.values())
-        stored = (row if any(row.refusals) else msgspec.structs.astuple(row)[:-1] for row in rows)
+        stored = (row.stored() for row in rows)
         return 1 + len(rows), chain([self._last_seq_by_router.copy()], stored)
 
     @classmethod

@@ -6,6 +6,7 @@ from typing import Any, Final, Protocol
 
 from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, decoder, encode
 from holdfast_common.protocol.levels import (
+    CALL_COUNTS_LEVEL,
     CLIENTS_PER_SECOND_BITS,
     FOREIGN_TENANTS_LEVEL,
     STAMP_CLOCK_LEVEL,
@@ -172,7 +173,8 @@ class ClientTable:
         """Count a request that exceeded the tenant's share of ``resource``, so that the balancer can move quota
         here."""
         tenant.refusal_counts[resource] += 1
-        tenant.stats.refusals[resource] += 1
+        if self.level < CALL_COUNTS_LEVEL:  # From then on, the caller reports the rejection if it gives up.
+            tenant.stats.refusals[resource] += 1
         self.report_promptly(tenant.number)
 
     # Clients.

@@ -78,11 +78,11 @@ class TenantMetrics:
 
             instruments.histogram(f"tenant.{name}_seconds", read_series, text)
 
-        counter("writes", lambda series: [(series.writes, {})], "Operations written to the log")
+        counter("writes", lambda series: [(series.writes, {})], "Writes that are billed")
         counter("grants", lambda series: [(series.grants, {})], "Locks granted")
         counter("lock_seconds", lambda series: [(series.lock_ms / 1000, {})], "Total time for which locks were held")
         counter("holds_ended", _ended_samples, "Holds that have ended, by `reason`, such as `released` or `expired`")
-        counter("quota_refusals", _refusal_samples, "Operations that groups rejected, by exceeded `quota`")
+        counter("quota_refusals", _refusal_samples, "Calls that groups rejected for good, by exceeded `quota`")
         counter("timeouts", lambda series: [(series.failure_count("timeouts"), {})], "Acquires whose wait timed out")
         counter(
             "acquires_failed", _failure_samples, "Acquires of a held lock that failed without a timeout, by `reason`"

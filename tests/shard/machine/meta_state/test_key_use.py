@@ -7,7 +7,7 @@ import pytest
 
 from holdfast_common.protocol.changes import Action, Change, DeleteTenant, SuspendTenant
 from holdfast_common.protocol.frames import Kind, Options, Status, decode_answer_list, encode
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, HARDENED_LEVEL
+from holdfast_common.protocol.levels import CALL_COUNTS_LEVEL, COORDINATING_LEVEL, DELEGATING_LEVEL, HARDENED_LEVEL
 from holdfast_common.protocol.usage import (
     ADDRESSES_MAX,
     NO_COUNTS,
@@ -15,6 +15,7 @@ from holdfast_common.protocol.usage import (
     REVOKED_KEYS_MAX,
     ROUTER_FAILURE_CAUSES,
     WITH_KEYS,
+    CallTenantReport,
     FullTenantReport,
     KeyCounts,
     ReportedUsage,
@@ -132,3 +133,13 @@ def test_refusals_without_a_key_are_stored_from_level_5_on_and_survive_a_snapsho
     assert [meta.write(Kind.METER, report), meta.report(2)] == [Status.OK] * 2
     restored.machine.restore(meta.machine.export())
     assert restored.read().refusals == refusals
+
+
+def test_refusals_by_quotas_are_stored_from_level_10_on_and_survive_a_snapshot() -> None:
+    used = KeyCounts(KEY, NO_COUNTS, {"here": 1})
+    report = RouterReport("a", 1, [CallTenantReport(1, 0, [used], quota_refusals={KEY: (1, 2, 3, 4)})])
+    assert Meta(CALL_COUNTS_LEVEL - 1).write(Kind.METER, report) == Status.INVALID
+    meta, restored = Meta(CALL_COUNTS_LEVEL), Meta(CALL_COUNTS_LEVEL)
+    assert [meta.write(Kind.METER, report), meta.report(2)] == [Status.OK] * 2
+    restored.machine.restore(meta.machine.export())
+    assert (restored.read().quota_refusals, restored.read().quota_refusals_by_key) == ((1, 2, 3, 4), {KEY: 10})

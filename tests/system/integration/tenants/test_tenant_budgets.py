@@ -37,9 +37,9 @@ async def flooder() -> AsyncIterator[holdfast.Client]:
 
 
 async def writes(service: LocalCluster) -> int:
+    """Return the writes of the API keys. Unlike the bill, they include each CANCEL."""
     async with holdfast.admin.connect(service.url) as admin:
-        [usage] = [each async for each in admin.usage()]
-    return usage.writes
+        return sum(key.writes for key in await admin.key_usage())
 
 
 async def check_bounded(service: LocalCluster, flood: Flood) -> None:
