@@ -133,12 +133,19 @@ MUTANTS = (
     _mutant(
         "once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(OnceGrant, "cancel_or_release", _nothing)
     ),
-    Mutant("once: an early call is skipped", Promise.WINDOW, patch(once.JobStart, "_wait_if_early", _skipped), _TIMERS),
+    Mutant(
+        "once: an early call is skipped",
+        Promise.WINDOW,
+        patch(once.JobStart, "_wait_if_early", _skipped),
+        _TIMERS,
+        undoes_default=True,
+    ),
     Mutant(
         "once: summer time skips a run silently",
         Promise.WINDOW,
         patch(once_recipe, "check_skipped_call", _skipped),
         _TIMERS,
+        undoes_default=True,
     ),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases)),
     _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token)),
