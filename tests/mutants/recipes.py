@@ -7,8 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast._client import factories
-from holdfast._client.recipes import lock_set
-from holdfast._client.recipes import once as once_recipe
+from holdfast._client.recipes import lock_set, summer_time
 from holdfast._client.recipes.base import RecipeGrant
 from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Leadership, LeadershipGrant, Observing
@@ -143,7 +142,7 @@ MUTANTS = (
     Mutant(
         "once: summer time skips a run silently",
         Promise.WINDOW,
-        patch(once_recipe, "check_skipped_call", _skipped),
+        patch(summer_time, "check_skipped_call", _skipped),
         _TIMERS,
         undoes_default=True,
     ),

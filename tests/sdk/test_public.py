@@ -44,7 +44,7 @@ def test_version_matches_installed_package() -> None:
         holdfast.lokc  # type: ignore[attr-defined]  # noqa: B018 - the lookup itself is under test
 
 
-@pytest.mark.parametrize("module", ["importlib.metadata", "cronsim"])
+@pytest.mark.parametrize("module", ["importlib.metadata", "cronsim", "zoneinfo"])
 def test_import_does_not_load_what_few_programs_need(module: str) -> None:
     look = f"import sys, holdfast; sys.exit({module!r} in sys.modules)"
     # Run without the site hooks of installed packages, which may import importlib.metadata themselves.
