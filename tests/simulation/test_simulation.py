@@ -29,6 +29,7 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "slow-follower-is-briefly-faster": "a slow leader stays although a follower's slow disk is faster for seconds",
     "balancer-misses-new-leader": "a group gets its quota shares although the announcement of its leader is lost",
     "doubtful-grant-is-broken": "an agent releases a grant whose loss fails the acquire after a pause of its machine",
     "agent-killed-between-retries": "an agent may be killed while a rejected release or hand-over awaits its retry",

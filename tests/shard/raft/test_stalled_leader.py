@@ -41,6 +41,22 @@ def test_slow_leader_stays_when_its_slow_followers_are_briefly_fast(fast_syncs: 
     assert leader.host.replicas[1].term == term
 
 
+@pytest.mark.parametrize("start_s", range(5))
+def test_slow_leader_stays_when_its_slow_followers_are_faster_for_seconds(start_s: int) -> None:
+    """The leader's second write waits for two syncs, which is over three times as long as the followers then take."""
+    cluster = Cluster(3)
+    leader = cluster.elect()
+    cluster.run(start_s)
+    set_follower_syncs(cluster, leader, 1.3)
+    write(cluster, leader, 1, 1.4)
+    set_follower_syncs(cluster, leader, 0.3)
+    write(cluster, leader, 1, 0.6)
+    leader.sync_delay_s = SYNC_S_MAX
+    write(cluster, leader, 2, 0.1)
+    write(cluster, leader, 3, 1.0)
+    assert leader.host.replicas[1].leading
+
+
 @pytest.mark.parametrize("round_trip_s", [0.001, 0.2])
 @pytest.mark.parametrize("writes", [1, 50], ids=["idle", "busy"])
 @pytest.mark.parametrize("earlier_fault", ["slow disks", "outage"])
