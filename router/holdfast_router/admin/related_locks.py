@@ -28,8 +28,8 @@ RELATIVES_MAX: Final = 20
 
 
 class SessionLocks(Struct, frozen=True):
-    locks: list[tuple[str, str]]
-    """The name and the token of the first locks, sorted by name. A browser cannot represent every token as a number."""
+    locks: list[tuple[str, int]]
+    """The name and the token of the first locks, sorted by name."""
     missing_groups: list[int]
 
 
@@ -65,7 +65,7 @@ class RelatedLocks:
 
         groups = self._groups_of(tenant)
         views, _ = await call_each(groups, read)
-        held = sorted((row.name, str(row.token)) for view in views.values() for row in view.held)
+        held = sorted((row.name, row.token) for view in views.values() for row in view.held)
         return SessionLocks(held[:SESSION_LOCKS_MAX], [group for group in groups if group not in views])
 
     async def in_tree(self, tenant: Tenant, name: str, prefix: str, *, charged: bool) -> TreeConflicts:

@@ -110,7 +110,7 @@ function emptyText(scope, cursor, incomplete_groups) {
 
 function heldPanel(scope, session, held) {
   if (held.note) return panel("Locks held", note(held));
-  const rows = held.locks.map(([name, token]) => ({ key: token + name, cells: [nameOf(scope, { name }), token] }));
+  const rows = held.locks.map(([name, token]) => ({ key: `${token} ${name}`, cells: [nameOf(scope, { name }), String(token)] }));
   const empty = held.missing_groups.length ? "None was found in the groups that responded." : "This session holds no lock.";
   return panel(
     "Locks held",
