@@ -83,6 +83,10 @@ class SignIn:
         # This runs before the request's turn, so it must be cheap even for a header with thousands of cookies.
         cookies = ";" + request.header(b"cookie").replace("; ", ";")
         _, name, rest = cookies.rpartition(f";{self._cookie_name}=")
+        shown_key = request.header(b"holdfast-signed-in")
+        # A page that shows a key had a cookie. The browser deletes it when it expires, or another tab signs out.
+        if shown_key and not name:
+            raise Unauthenticated("this sign-in has ended: sign in again")
         try:
             content = _decode(verify_signed(self._key, _PURPOSE, rest.partition(";")[0].strip() if name else ""))
         except (ValueError, *DECODE_ERRORS):
@@ -90,7 +94,7 @@ class SignIn:
         if content.until_s <= self._clock():
             raise Unauthenticated("this sign-in has expired: sign in again")
         # All tabs share the cookie, so each tab sends the id of the key that it shows.
-        if request.header(b"holdfast-signed-in") not in ("", content.key):
+        if shown_key not in ("", content.key):
             raise Unauthenticated("another tab has signed in with a different key: reload to use it, or sign in again")
         return self._principal(content.key)
 
