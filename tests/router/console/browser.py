@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 
 class Browser(Chrome):
-    def __init__(self, origin: str) -> None:
+    def __init__(self, origin: str, *more_options: str) -> None:
         options = ChromeOptions()
         options.binary_location = str(shutil.which("chromium"))
         for name in (
@@ -57,6 +57,7 @@ class Browser(Chrome):
             *("disable-component-update", "disable-sync", "disable-dev-shm-usage", "disable-lcd-text"),
             # Even when headless, Chromium would redraw its tabs and address bar at every step.
             *("kiosk", "disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI"),
+            *more_options,
         ):
             options.add_argument(f"--{name}")
         if os.geteuid() == 0:
@@ -188,8 +189,8 @@ class Browser(Chrome):
 
 
 @contextmanager
-def browsing(origin: str) -> Iterator[Browser]:
-    browser = Browser(origin)
+def browsing(origin: str, *more_options: str) -> Iterator[Browser]:
+    browser = Browser(origin, *more_options)
     try:
         browser.set_script_timeout(WAIT_S)
         yield browser

@@ -117,6 +117,8 @@ class Popen(subprocess.Popen):  # type: ignore[type-arg]
 
     @classmethod
     def _preloaded_for(cls, environment: Mapping[str, str]) -> Preloaded | None:
+        if "LD_PRELOAD" in environment:  # A fork server that began with the library would suit no later test.
+            return None
         with cls._starting:
             if cls.preloaded is None:
                 cls.preloaded = Preloaded.start()
