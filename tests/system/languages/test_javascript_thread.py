@@ -165,11 +165,12 @@ def gateway_that_requires_a_certificate(folder, router_url):
     ca, (port,) = trustme.CA(), free_ports(1)
     ca.cert_pem.write_to_path(folder / "ca.pem")
     ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / "both.pem")
-    server = f"""server {{
+    server = f"""log_format protocol $server_protocol; server {{
+        access_log access.log protocol;
         listen 127.0.0.1:{port} ssl http2; ssl_certificate both.pem; ssl_certificate_key both.pem;
         ssl_client_certificate ca.pem; ssl_verify_client on; location / {{ proxy_pass {router_url}; }}
     }}"""
-    (folder / "nginx.conf").write_text(MAIN.format(servers=server))
+    (folder / "nginx.conf").write_text(MAIN.format(servers=server, router=router_url))
     with subprocess.Popen(["nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf"]) as nginx:
         try:
             wait_until(lambda: is_open(port), "nginx")
