@@ -19,6 +19,7 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.ports import free_ports, is_open
 from tests.system.integration.examples import blocks
 
 from .proxy import HoldProxy
@@ -336,7 +337,34 @@ try {{
 """
 
 
-@pytest.mark.parametrize("function", ["proc_open", "proc_close", "readlink"])
+@pytest.mark.parametrize(("limit", "warnings"), [("null", 1), ("1000", 0)])
+def test_script_without_proc_open_gets_its_locks_and_one_warning_unless_it_limits_its_steps(cluster, limit, warnings):
+    program = f"""
+require '{CLIENT}';
+set_error_handler(fn () => error_reporting() & E_WARNING && exit(1));
+foreach ([1, 2] as $turn) {{
+    (new Holdfast\\Client())->withLock('php-hosted', fn () => print($turn), maxStepMs: {limit});
+}}
+"""
+    command = ["php", "-d", "disable_functions=proc_open", "-r", program]
+    variables = os.environ | cluster.environment
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=PATIENCE_S, check=True)
+    assert (done.stdout, done.stderr.count("proc_open is disabled. Set maxStepMs")) == ("12", warnings)
+
+
+def test_web_server_needs_no_helper_and_logs_no_warning(cluster, tmp_path):
+    (tmp_path / "index.php").write_text(
+        f"<?php require '{CLIENT}'; (new Holdfast\\Client())->withLock('php-web', fn () => print('held'));"
+    )
+    (port,) = free_ports(1)
+    settings = ["-d", "disable_functions=proc_open", "-d", f"error_log={tmp_path}/log"]
+    with Program(["php", *settings, "-S", f"127.0.0.1:{port}", "-t", tmp_path], cluster):
+        wait_until(lambda: is_open(port), "PHP's web server", PATIENCE_S)
+        assert httpx.get(f"http://127.0.0.1:{port}", timeout=PATIENCE_S).text == "held"
+    assert not (tmp_path / "log").exists()
+
+
+@pytest.mark.parametrize("function", ["proc_close", "readlink"])
 def test_disabled_function_that_the_helper_needs_is_an_error(cluster, tmp_path, function):
     (tmp_path / "php.ini").write_text(f"disable_functions={function}\n")
     with Program(["php", "-c", tmp_path / "php.ini", "-r", lock_and_report("php-disabled")], cluster) as running:
