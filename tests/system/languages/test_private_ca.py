@@ -35,6 +35,11 @@ def test_client_passes_bad_certificates_and_trusts_any_ca_of_the_file(languages,
     for_each(languages, lambda client: assert_works(client, cluster, urls, **gateway.trust("two CAs.pem")))
 
 
+def test_quotes_and_whitespace_of_an_env_file_are_ignored_as_by_the_sdk(readers, cluster, gateway):
+    typed = f' "{gateway.folder}/ca.pem"\r'
+    for_each(readers, lambda client: assert_works(client, cluster, gateway.url(), HOLDFAST_CA=typed))
+
+
 @pytest.mark.parametrize("certificate", ["valid", "foreign"])
 def test_variable_adds_to_the_cas_of_the_runtimes_own_setting(readers, cluster, gateway, tmp_path, certificate):
     (tmp_path / "own.pem").write_text((gateway.folder / "foreign-ca.pem").read_text())
