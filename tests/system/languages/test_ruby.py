@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -238,6 +239,39 @@ puts 'released'
 """
     with Program([*RUBY, program], cluster) as running:
         assert list(iter(running.said, "(the end)")) == ["true", "released"]
+
+
+def steps_without_a_pause(name, step_s, count):
+    return f"""
+require 'fiddle'
+$stdout.sync = true
+block = Fiddle::Function.new(Fiddle.dlopen(nil)['usleep'], [Fiddle::TYPE_INT], Fiddle::TYPE_INT, need_gvl: true)
+begin
+  Holdfast.new.hold('{name}', ttl: 3) {{ |lock| puts "held #{{lock.token}}"; {count}.times {{ block.call({step_s}e6.to_i) }} }}
+  puts 'released'
+rescue Holdfast::Lost => e
+  puts e.reason
+end
+"""  # noqa: E501
+
+
+@needs("nginx")
+def test_steps_that_keep_the_gvl_one_after_another_keep_the_lock_while_tls_streams_are_replaced(cluster, gateway):
+    with ExitStack() as stack:
+        commands = [[*RUBY, steps_without_a_pause(f"ruby-{s}", s, int(15 / s))] for s in (0.9, 1.4, 2.1, 2.6)]
+        programs = [stack.enter_context(Program(each, cluster, gateway.url(), **gateway.trust())) for each in commands]
+        assert all(running.token() for running in programs)
+        assert [running.said() for running in programs] == ["released"] * 4
+
+
+def test_loss_interrupts_steps_that_keep_the_gvl_one_after_another(cluster):
+    with (
+        HoldProxy(cluster.http_url) as proxy,
+        Program([*RUBY, steps_without_a_pause("ruby-cut-off", 1, 600)], cluster, proxy.url) as running,
+    ):
+        running.token()
+        proxy.close()
+        assert running.said() == "silent"
 
 
 def test_step_is_limited_to_ten_minutes_by_default(cluster):
