@@ -14,8 +14,10 @@ import pytest
 
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.ports import free_ports, is_open
 from tests.system.integration.examples import blocks
 
+from .gateway import MAIN
 from .proxy import HoldProxy
 from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock, state
 
@@ -272,6 +274,19 @@ def test_loss_interrupts_steps_that_keep_the_gvl_one_after_another(cluster):
         running.token()
         proxy.close()
         assert running.said() == "silent"
+
+
+@needs("nginx")
+def test_default_hold_works_behind_a_proxy_that_buffers(cluster, tmp_path):
+    (port,) = free_ports(1)
+    buffering = "proxy_buffering on; proxy_ignore_headers X-Accel-Buffering;"
+    server = f"server {{ listen 127.0.0.1:{port}; location / {{ {buffering} proxy_pass $target; }} }}"
+    (tmp_path / "nginx.conf").write_text(MAIN.format(servers=server, router=cluster.http_url))
+    program = "Holdfast.new.hold('ruby-buffered', ttl: 10) { |lock| p lock.held? }; puts 'released'"
+    with Program(["nginx", "-e", "stderr", "-p", tmp_path, "-c", "nginx.conf"], cluster):
+        wait_until(lambda: is_open(port), "nginx")
+        with Program([*RUBY, program], cluster, f"http://127.0.0.1:{port}") as running:
+            assert [running.said(), running.said()] == ["true", "released"]
 
 
 def test_step_is_limited_to_ten_minutes_by_default(cluster):
