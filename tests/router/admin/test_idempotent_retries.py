@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast_common.protocol.admin.requests import BreakLock, Done, EndSession
+from holdfast_common.protocol.admin.requests import BROKEN_TOKENS_MAX, BreakLock, Done, EndSession
 from holdfast_common.protocol.changes import AuditRecord, Note
 from holdfast_common.protocol.errors import Code, Conflict, HoldfastError, NotFound, OutcomeUnknown
-from holdfast_common.protocol.frames import Kind, decode_answer_list, decode_group_request, encode
+from holdfast_common.protocol.frames import EventKind, Kind, decode_answer_list, decode_group_request, encode
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
 from holdfast_common.protocol.messages import GroupRecord, Msg, Refusal
 from holdfast_common.protocol.names import slot_of
@@ -138,6 +138,21 @@ async def test_retried_break_does_not_affect_next_holder(service: Service, one: 
     assert not two.check("a", token), "a new request id breaks the lock again"
 
 
+@pytest.mark.parametrize("now", [False, True])
+async def test_break_of_the_most_tokens_and_its_retry_spare_all_other_holders(
+    service: Service, one: Client, two: Client, now: bool
+) -> None:
+    tokens = [one.shared("a").token for _ in range(BROKEN_TOKENS_MAX)]
+    unnamed = two.shared("a").token
+    two.acquire("a", wait=5000)
+    for _ in range(2):
+        request = BreakLock("a", token=tokens, now=now)
+        assert await service.router().break_lock(ADMIN, "a:1", TENANTS[1], request, FIRST) == Done("a")
+    assert [event.token for event in service.locks.take_events(EventKind.LOST)] == tokens
+    assert two.check("a", unnamed)
+    assert service.locks.machine.usage_of(1)[:2] == (1 if now else 1 + len(tokens), 1), "the writer still waits"
+
+
 async def test_retried_break_of_free_lock_does_not_affect_later_holder(service: Service, one: Client) -> None:
     for _ in range(2):
         with pytest.raises(NotFound, match="not held"):
@@ -160,6 +175,18 @@ async def test_break_that_was_audited_but_lost_is_executed_once_on_retry(
     service.apply(1, late)
     assert await broken(service.router(), FIRST) == Done("a")
     assert two.check("a", token), "neither the late first attempt nor the third attempt may break the lock"
+
+
+async def test_retry_of_ending_a_session_at_once_spares_the_next_holder(
+    service: Service, one: Client, two: Client
+) -> None:
+    request = EndSession(SESSION.hex(), now=True)
+    one.acquire("a", lease=one.open(SESSION))
+    await service.router().end_session(ADMIN, "a:1", TENANTS[1], request, FIRST)
+    service.locks.pass_time(1)
+    token = two.acquire("a", lease=two.open(SESSION)).token
+    await service.router().end_session(ADMIN, "a:1", TENANTS[1], request, FIRST)
+    assert two.check("a", token)
 
 
 async def test_retry_of_ending_a_session_returns_the_first_result_and_spares_the_reopened_session(
