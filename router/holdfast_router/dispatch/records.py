@@ -64,6 +64,8 @@ class PendingBatch:
         self.done = False
         self.counted_bytes = 0
         """The size with which the batch counts against the limit of its caller's connection, or 0 if it is small."""
+        self.cancels = 0
+        """The number of CANCEL operations. Usage counts each as a part of its acquire."""
         self.scan_kinds = b""
         """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the
         operations scan."""

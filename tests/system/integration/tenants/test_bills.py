@@ -179,6 +179,18 @@ async def test_set_of_locks_that_is_refused_is_one_refusal(cluster, agent_url):
         await shop.check(writes=0, refused=1)
 
 
+async def test_cancelled_wait_is_free_and_one_write_of_its_key(cluster, agent_url):
+    async with new_shop(cluster, agent_url) as shop:
+        assert await shop.acquire("sdk", "{one}/a")
+        waiting = asyncio.create_task(shop.acquire("sdk", "{one}/a", wait=50))
+        while not (await shop.clients["sdk"].get("{one}/a")).waiters:
+            assert not waiting.done()
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        assert await shop.acquire("sdk", "{one}/b")  # This follows the cancellation to the group.
+        assert await shop.check(writes=2, refused=0) == 3
+
+
 async def test_calls_count_once_while_slots_move(cluster, agent_url):
     async with new_shop(cluster, agent_url) as shop:
         names = [f"queued/{number}" for number in range(12)]
