@@ -36,11 +36,11 @@ pytestmark = pytest.mark.suite("test-integration")
 NEXT_RELEASE = """
 import sys
 from holdfast_common.protocol import levels
-levels.SERVING_LEVEL -= 1
+levels.SERVING_LEVEL = levels.NEWEST - 1
 from holdfast_shard.__main__ import main
 sys.exit(main())
 """
-"""The program of a node that serves at two levels, as the release that adds the next level will."""
+"""The program of a node that serves at the two newest levels, as a release that adds a level does."""
 
 
 def write_old_cluster(root: Path, nodes: int, level: int) -> Formation:
