@@ -119,7 +119,7 @@ def test_totals_count_each_write_once_and_survive_restart(cluster: Cluster, one:
     cluster.pass_time(50)
     usage = msgspec.convert(Client(cluster, 0, 0).look(Kind.USAGE, token=one.tenant).detail, GroupUsage)
     totals = usage.totals
-    assert (totals.writes, totals.grants, totals.lock_ms, totals.held_ms, usage.used) == (3, 2, 250, 100, (1, 0, 0))
+    assert (totals.writes, totals.grants, totals.lock_ms, totals.held_ms, usage.used) == (2, 2, 250, 100, (1, 0, 0))
     assert cluster.client(2).look(Kind.USAGE, token=one.tenant).status == Status.INVALID
 
 

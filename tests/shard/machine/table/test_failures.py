@@ -68,7 +68,7 @@ def test_waiter_over_the_quota_is_a_refused_wait(cluster: Cluster, one: Client) 
     cluster.allow(0)
     one.release("a", token)
     assert failures(cluster)[:2] == ({"refused": 1}, 1)
-    assert cluster.machine.failure_counts(1) == {"held": 1}
+    assert cluster.machine.failure_counts(1) == {}, "the client reports the refusal if it gives up"
 
 
 def test_granted_wait_and_busy_lock_are_no_failed_waits(cluster: Cluster, one: Client) -> None:
