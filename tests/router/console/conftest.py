@@ -7,6 +7,7 @@ import secrets
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -89,6 +90,13 @@ def another_router(cluster: LocalCluster, *arguments: str) -> Iterator[tuple[sub
             yield process, json.loads(process.stdout.readline())
         finally:
             process.kill()
+
+
+def avoid_end_of_window(every_s: int, tolerance_s: int = 0) -> None:
+    """Wait for a job's next window if it is near. A run at the end of a window does not store the window's start."""
+    left_s = -(time.time() + tolerance_s) % every_s
+    if left_s < 5:
+        time.sleep(left_s)
 
 
 class Visitor(httpx.Client):

@@ -23,7 +23,7 @@ from tests.support.history import WITH_HISTORY
 from tests.support.large_status import GROUPS, large_status, leader_of, voters_of
 
 from .browser import DESKTOP, PHONE, Browser, needs_browser
-from .conftest import Served, Visitor, another_router
+from .conftest import Served, Visitor, another_router, avoid_end_of_window
 
 pytestmark = [needs_browser, pytest.mark.long]
 
@@ -247,6 +247,7 @@ async def test_jobs_and_queues_are_listed_and_sorted(served: Served, browser: Br
     key = served.admin("tenant.create", id="recipes")["api_key"]
     async with holdfast.connect(served.cluster.url, key) as client:
         await client.offer(*(f"orders/{n}" for n in range(11)), *(f"mail:{n}" for n in range(9)))
+        await asyncio.to_thread(avoid_end_of_window, 3600)
         called = time.time()
         async with (
             client.lock("plain"),
@@ -277,9 +278,9 @@ def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, brows
     check_accessible(browser)
     browser.press("1 job has failed")
     browser.one("nav.pages [aria-current]", "Jobs")
-    assert [
-        (row["Last outcome"][:6], "window" in row["Last run"], ":" in row["Overdue at"]) for row in browser.rows("Jobs")
-    ] == [("failed", False, True), ("succee", True, True)]
+    rows = browser.rows("Jobs")
+    assert [(row["Last outcome"][:6], ":" in row["Overdue at"]) for row in rows] == [("failed", True), ("succee", True)]
+    assert "window" not in rows[0]["Last run"]
     check_accessible(browser)
     browser.press("Forget")
     browser.one("dialog input").send_keys("retired", Keys.ENTER)

@@ -23,7 +23,7 @@ from holdfast_router.recipe_metrics import NAMED_MAX
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST, environment_in
 
-from .conftest import Served, Visitor
+from .conftest import Served, Visitor, avoid_end_of_window
 
 POLL_S = 0.1
 """The pause between two reads of a page. The console accepts 20 requests per second from a tenant."""
@@ -111,6 +111,7 @@ def shown_times(served: Served, visitor: Visitor, key: str) -> list[tuple[float 
 def test_job_shows_its_window_and_when_it_becomes_overdue(
     served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, arguments: Any, overdue_after_s: int
 ) -> None:
+    avoid_end_of_window(arguments["every"], arguments.get("tolerance", 0))
     called_s = time.time()
     with client.once("job", **arguments) as run:
         granted_s = time.time()
