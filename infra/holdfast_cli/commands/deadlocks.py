@@ -16,7 +16,8 @@ def deadlocks(tenant: Tenant = "", as_json: Json = False) -> int:
         print_json({"deadlocks": cycles})
         return Exit.OK
     current = sum(not cycle.ended for cycle in cycles)
-    print(f"Deadlocks: {current} now, {len(cycles) - current} ended in the last hour.")
+    ended = len(cycles) - current
+    print(f"Deadlocks: {current} now, {ended} ended. The router remembers ended ones for an hour, unless it restarts.")
     for cycle in cycles:
         print(f"\nDeadlock {cycle.id}, detected {format_time(cycle.detected_ms)}{', ended' if cycle.ended else ''}")
         rows = [
