@@ -147,3 +147,13 @@ def test_unknown_order_and_length_are_ignored(served, browser, page):
     browser.sign_in(served.shop)
     browser.open(f"{page}?name=a&sort=-constructor&rows=x&losses=-1")
     assert browser.texts("main > .problem") == []
+
+
+@pytest.mark.parametrize(("page", "filters"), [("locks", "prefix=b/"), ("jobs", "prefix=b/"), ("traces", "min_ms=-1")])
+def test_rejected_filter_can_be_corrected(served, browser, tenant, page, filters):
+    browser.sign_in(served.admin("key.create", tenant=tenant[0], role="read", prefix="a/")["api_key"])
+    browser.open(f"{page}?{filters}")
+    browser.one("main > .problem")
+    search(browser, **({"min_ms": "1"} if page == "traces" else {"prefix": "a/1"}))
+    browser.one("main .empty")
+    assert browser.texts("main > .problem") == []

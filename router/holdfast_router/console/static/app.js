@@ -31,6 +31,7 @@ import { address, link } from "./view.js";
  *   load       (scope) => the data to show; scope.kept is an object that persists while the page is open. If the data has
  *              a large number of `requests`, the page is refreshed less often
  *   isPending  (loaded) => whether the history may not have the data yet, so that a new page loads again soon
+ *   search     (scope) => the search form, which stays when the router rejects a filter
  *   view       (scope, loaded) => elements
  *   range      (scope) => the fields that request scope.activity.chart, if the page needs that
  *   allowed    (me) => whether the signed-in key may use the page
@@ -174,6 +175,8 @@ async function pause(ms) {
 }
 
 function draw(page, scope, loaded, problem) {
+  const isLoaded = loaded !== undefined;
+  const isRejected = [400, 403].includes(problem?.status);
   show(
     app,
     h("a", { class: "skip", href: "#main", onclick: skip }, "Skip to content"),
@@ -188,7 +191,8 @@ function draw(page, scope, loaded, problem) {
       scope.isStale && staleNotice(scope, problem),
       // The Overview has these in its own list.
       scope.activity && !(page === overview && loaded) && findings(conditions(scope)),
-      loaded !== undefined && h("div", { "data-key": `page-${scope.opened}`, class: scope.isStale && "old" }, page.view(scope, loaded)),
+      (isLoaded || isRejected) &&
+        h("div", { "data-key": `page-${scope.opened}`, class: isLoaded && scope.isStale && "old" }, page.search?.(scope), isLoaded && page.view(scope, loaded)),
     ),
   );
 }

@@ -90,18 +90,15 @@ export const audit = {
     // A name can look like an id.
     return byId.records?.length ? byId : loadRecords(scope, key && `name:${key}`);
   },
-  view(scope, { records, cursor }) {
+  search(scope) {
     const { action = "", target = "", key = "", hours = "" } = scope.params;
-    return [
-      searchForm(scope, [
-        field("Target: a lock, session, key or tenant", h("input", { type: "search", name: "target", value: target })),
-        field("Action", h("select", { name: "action" }, options(action, ACTIONS.map((one) => [one, one || "all"])))),
-        field("Performed by (key id or name)", h("input", { name: "key", value: key, size: 12 })),
-        field("Since", h("select", { name: "hours" }, options(hours, SINCE))),
-        h("button", {}, "Search"),
-      ]),
-      auditTable(records),
-      cursor > 0 && showMore(scope, rowsOf(scope, PAGE, Infinity) + PAGE),
-    ];
+    return searchForm(scope, [
+      field("Target: a lock, session, key or tenant", h("input", { type: "search", name: "target", value: target })),
+      field("Action", h("select", { name: "action" }, options(action, ACTIONS.map((one) => [one, one || "all"])))),
+      field("Performed by (key id or name)", h("input", { name: "key", value: key, size: 12 })),
+      field("Since", h("select", { name: "hours" }, options(hours, SINCE))),
+      h("button", {}, "Search"),
+    ]);
   },
+  view: (scope, { records, cursor }) => [auditTable(records), cursor > 0 && showMore(scope, rowsOf(scope, PAGE, Infinity) + PAGE)],
 };

@@ -28,6 +28,10 @@ export const connections = {
     const { by: sort, descending } = orderOf(scope, sortNames(columnsOf(scope)), ORDER);
     return ask("GET", query("connections", { tenant: scope.asked, text: scope.params.text?.trim(), sort, descending, limit: limitOf(scope) }));
   },
+  search(scope) {
+    const input = h("input", { type: "search", name: "text", value: scope.params.text, maxlength: 256, "aria-keyshortcuts": "/" });
+    return searchForm(scope, [field(`${scope.tenant ? "Address" : "Tenant, address"}, key, process, version or router`, input), h("button", {}, "Search")]);
+  },
   view(scope, { connections, total, coverage }) {
     const rows = connections.map((one) => ({
       key: `${one.router} ${one.address} ${one.protocol} ${one.key} ${one.client}`,
@@ -49,9 +53,7 @@ export const connections = {
     const where = `${isOwnKeyOnly ? " with this key" : ""}${coverage.missing ? " to the routers that responded" : ""}`;
     const empty = `No ${params.text ? "matching " : ""}client is connected${where}.`;
     const isCut = total > rows.length;
-    const input = h("input", { type: "search", name: "text", value: params.text, maxlength: 256, "aria-keyshortcuts": "/" });
     return [
-      searchForm(scope, [field(`${scope.tenant ? "Address" : "Tenant, address"}, key, process, version or router`, input), h("button", {}, "Search")]),
       partial(coverage, "The connections"),
       sortable(scope, "Connections", columnsOf(scope), rows, empty, { order: ORDER, isSorted: true }),
       isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),

@@ -46,8 +46,8 @@ export const contention = {
   title: "Contention",
   every: 10_000,
   load: (scope) => loadContended(scope, SHOWN),
+  search,
   view: (scope, found) => [
-    search(scope),
     contendedTable(scope, found),
     found.locks && hint(
       "These figures cover the current waits, and those that ended in the last 60 to 65 seconds. “Found busy” counts the acquires that did " +

@@ -60,6 +60,7 @@ export const locks = {
   every: EVERY_MS,
   load: (scope) =>
     admin("lock.list", { tenant: scope.asked, prefix: prefixOf(scope), limit: PAGE, order: sortedBy(scope), cursor: cursorOf(scope) }),
+  search,
   view(scope, { locks, cursor, incomplete_groups }) {
     const rows = locks.map((lock) => ({
       key: lock.name,
@@ -78,7 +79,6 @@ export const locks = {
     if (cursorOf(scope)) empty = "There are no further locks.";
     if (incomplete_groups.length) empty = "No lock was found in the groups that responded.";
     return [
-      search(scope),
       incomplete(incomplete_groups),
       sortable(scope, "Locks in use", COLUMNS, rows, empty, { order: BY_NAME, isSorted: true, isOneWay: true }),
       pager(scope, cursor),

@@ -86,12 +86,12 @@ export const losses = {
     const load = (kind) => loadRecords(scope, kind, rangeOf(scope, "24h"), { prefix: prefixOf(scope), limit: rowsOf(scope, SHOWN, SHOWN_MAX, kind) });
     return Promise.all(["losses", "timeouts"].map(load));
   },
+  search,
   view(scope, [lost, timeouts]) {
     const [range, failure] = [rangeOf(scope, "24h"), lost.note ?? timeouts.note];
-    const controls = [search(scope), rangeChoice(scope, range)];
-    if (failure) return [controls, noHistory(failure.message)];
+    if (failure) return [rangeChoice(scope, range), noHistory(failure.message)];
     return [
-      controls,
+      rangeChoice(scope, range),
       gapNotice(lost.gaps),
       list(scope, "Lost locks", "losses", lost, lossTable(scope, lost, range)),
       list(scope, "Timed-out waits", "timeouts", timeouts, timeoutTable(scope, timeouts, range)),

@@ -64,6 +64,10 @@ export const sessions = {
     const [only] = idOf(scope) && found.all.length === 1 ? found.all : [];
     return { ...found, held: only && (await orNote(ask("GET", query("session-locks", { tenant: scope.asked, id: only.session })))) };
   },
+  search(scope) {
+    const input = h("input", { type: "search", name: "text", value: textOf(scope), "aria-keyshortcuts": "/" });
+    return searchForm(scope, [field("Id, owner or process", input), h("button", {}, "Search")], ({ text }) => scope.to("sessions", { text }));
+  },
   view(scope, { all, cursor, incomplete_groups, held }) {
     const link = ({ session }, text) => (held ? text : h("a", { href: scope.to("sessions", { id: session }) }, text));
     const rows = all.map((one) => ({
@@ -86,9 +90,7 @@ export const sessions = {
     const columns = [
       ["Session", "wide"], ["Process"], ["Holds", "figure"], ["Waiting", "figure"], ["TTL", "figure"], ["Expires in", "figure"], ACTIONS,
     ];
-    const input = h("input", { type: "search", name: "text", value: textOf(scope), "aria-keyshortcuts": "/" });
     return [
-      searchForm(scope, [field("Id, owner or process", input), h("button", {}, "Search")], ({ text }) => scope.to("sessions", { text })),
       textOf(scope) && h("p", {}, h("a", { href: scope.to("sessions") }, "Show all sessions")),
       incomplete(incomplete_groups),
       table("Sessions", columns, rows, emptyText(scope, cursor, incomplete_groups)),

@@ -103,8 +103,8 @@ export const traces = {
     const { by, descending } = orderOf(scope, Object.keys(ORDERS), NEWEST);
     return loadTraces(scope, rangeOf(scope, "24h"), { lock, prefix, only, min_ms, max_ms, order: ORDERS[by][Number(descending)] });
   },
+  search,
   view: (scope, found) => [
-    search(scope),
     rangeChoice(scope, rangeOf(scope, "24h")),
     hint(found.note),
     partial(found.coverage, "The traces"),

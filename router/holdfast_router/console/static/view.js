@@ -28,7 +28,7 @@ export function link(id, params = {}, changes = {}) {
 }
 
 /** Change how the page's table is shown. Unlike a link, this keeps the page open, with its data, focus and scroll position. */
-export function adjust(scope, changes) {
+function adjust(scope, changes) {
   const url = scope.here(changes);
   if (url !== location.hash) history.pushState(null, "", url);
   scope.params = address().params;
