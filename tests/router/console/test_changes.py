@@ -198,8 +198,9 @@ def test_rotation_with_a_lost_response_is_unknown_and_its_repetition_shows_the_s
 
 
 def test_form_survives_an_error_and_its_secret_stays_until_close(served, browser):
-    served.admin("tenant.create", id="teams")
-    browser.sign_in(served.admin("key.create", tenant="teams", name="lead", role="admin", prefix="a/")["api_key"])
+    served.admin("tenant.create", id="departments")
+    lead = served.admin("key.create", tenant="departments", name="lead", role="admin", prefix="a/")
+    browser.sign_in(lead["api_key"])
     browser.open("keys")
     assert browser.texts("main td button") == ["Rotate …", "Revoke …"]
     browser.press("Create key")
@@ -212,7 +213,7 @@ def test_form_survives_an_error_and_its_secret_stays_until_close(served, browser
     type_keys(browser, Keys.ENTER, Keys.ESCAPE, Keys.ESCAPE, Keys.ESCAPE)
     browser.open("quotas")
     secret = browser.one("dialog[open] input[readonly]").get_property("value")
-    assert [(key["name"], key["prefix"], key["id"] in secret) for key in keys(served, "teams")[2:]] == [
+    assert [(key["name"], key["prefix"], key["id"] in secret) for key in keys(served, "departments")[2:]] == [
         ("worker", "a/", True)
     ]
     browser.press("Close")
