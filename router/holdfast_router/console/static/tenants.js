@@ -48,7 +48,7 @@ export const tenants = {
           key: tenant.id,
           values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted: rate, refused, timeouts, held, waiting, sessions, ...past },
           cells: [
-            [h("a", { href: overviewOf(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
+            [h("a", { href: overviewOf(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "below warn" }, ` ${tenant.state}`)],
             tenant.display !== tenant.id && own(tenant.display),
             ...(hasPools ? [tenant.pool] : []),
             tenant.plan,
