@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import contextmanager
 
 import pytest
 from selenium.webdriver import ActionChains, Keys
+
+import holdfast.sync
 
 from .browser import needs_browser
 
@@ -131,6 +134,21 @@ def test_ended_session_is_marked_and_can_be_freed_without_waiting(served, browse
     field(browser, "now").click()
     field(browser, "reason").send_keys("gone", Keys.ENTER)
     browser.until(lambda: holders(served, "of-hung") == {})
+
+
+def test_job_that_has_run_again_is_not_forgotten(served, browser):
+    key = served.admin("tenant.create", id="revived")["api_key"]
+    with holdfast.sync.connect(served.cluster.url, key) as client:
+        client.once("report", every=1).acquire().done()
+        browser.sign_in(key)
+        browser.open("jobs")
+        click(browser, "Forget job report")
+        field(browser, "reason").send_keys("retired")
+        # This window starts now, so it is later than that of the first run, and the job does not become overdue again.
+        client.once("report", every=3600, offset=int(time.time()) % 3600).acquire().done()
+        confirm(browser)
+        browser.one("dialog [role=alert]", "The job has run")
+        assert len(client.get("report").marks) == 1
 
 
 def test_tab_does_not_act_as_the_key_of_another_tab(served, browser):

@@ -233,7 +233,7 @@ function unmark(scope, lock) {
   });
 }
 
-export function forgetJob(scope, { name, started_s }) {
+export function forgetJob(scope, { name }) {
   change(scope, reread(scope, { name }).then((lock) => {
     const others = kindsOf({ marks: lock.marks.filter((one) => one.kind !== "window") });
     return {
@@ -248,7 +248,8 @@ export function forgetJob(scope, { name, started_s }) {
       danger: true,
       async request(given) {
         const present = await reread(scope, lock);
-        const hasChanged = kindsOf(present) !== kindsOf(lock) || (await loadJob(scope, present))?.started_s !== started_s;
+        const job = await loadJob(scope, present);
+        const hasChanged = kindsOf(present) !== kindsOf(lock) || !job?.overdue || job.running;
         if (hasChanged) throw refusal("The job has run or changed meanwhile. Cancel, and check it again.");
         return ["lock.unmark", { tenant: scope.asked, name, reason: given.reason }];
       },
