@@ -23,8 +23,7 @@ from holdfast_common.protocol.admin.days import ListUsageDays
 from holdfast_common.protocol.admin.history import Since, Until
 from holdfast_common.protocol.admin.records import ListLosses, ListTimeouts
 from holdfast_common.protocol.admin.requests import TenantInfo, tenant_info
-from holdfast_common.protocol.errors import Forbidden, InvalidArgument, Throttled
-from holdfast_common.protocol.limits import LIST_PAGE_MAX
+from holdfast_common.protocol.errors import Forbidden, InvalidArgument
 from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.security.permissions import check_permission
 from holdfast_common.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyRole, Principal, Tenant
@@ -46,17 +45,13 @@ from ..status import Amounts, ClusterStatus, GroupStats
 from .activity import UNKNOWN_RATES, Activity, Chart, RangeName
 from .connections import ClusterConnections, ConnectionQuery
 from .health import Health
-from .recipes import FINDERS, Recipe, jobs_response, queues_response
+from .recipes import Recipe, jobs_response, queues_response
 from .routers import Coverage, Routers
 from .sign_in import PATH, SignIn
 from .totals import TotalsQuery, read_totals
 from .traces import ClusterTraces, TraceQuery
 from .usage_csv import download_days
 
-SCAN_PAGES_MAX: Final = 10
-"""The number of lock list pages that one request scans for elections."""
-SCAN_S: Final = 8.0
-"""The time after which such a scan starts no further page. The browser waits 20 s."""
 RECIPES_PER_PAGE: Final = 200
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
@@ -300,12 +295,9 @@ class Console:
         return await download_days(self._operations, caller, days)
 
     async def _get_recipes(self, request: Request) -> ASGIApp:
-        """Return a page of jobs or queues, or the locks in the next pages of the lock list that may be elections."""
-        caller, query = self.caller(request), read_query(request, _RecipeQuery)
-        if query.kind in FINDERS:
-            locks, cursor = await self._scan(caller, query, query.cursor)
-            return json_of({"found": FINDERS[query.kind](locks), "looked_at": len(locks), "cursor": cursor})
-        tenant = self._tenant_to_read(self._charge_caller(request), query.tenant, query.prefix)
+        """Return a page of jobs or queues."""
+        caller, query = self._charge_caller(request), read_query(request, _RecipeQuery)
+        tenant = self._tenant_to_read(caller, query.tenant, query.prefix)
         prefix, after, charged = query.prefix, query.cursor, caller.tenant != OPERATOR
         if query.kind == "queues":
             queues = self._recipes.queues(tenant.number, RECIPES_PER_PAGE, prefix=prefix, after=after, charged=charged)
@@ -333,25 +325,6 @@ class Console:
             raise InvalidArgument("the operator has no jobs, queues or locks: specify a tenant")
         check_permission(caller.principal, KeyRole.READ, prefix)
         return tenant
-
-    async def _scan(self, caller: Caller, query: _RecipeQuery, cursor: str) -> tuple[list[admin.LockDetail], str]:
-        """Return the next pages of the lock list, and the cursor after them. Each page is charged."""
-        locks: list[admin.LockDetail] = []
-        deadline = monotonic() + SCAN_S
-        for pages in range(SCAN_PAGES_MAX):
-            request = admin.ListLocks(query.tenant, query.prefix, cursor, LIST_PAGE_MAX)
-            try:
-                page = await self._operations.administer(caller, request)
-            except Throttled:
-                if pages:
-                    break
-                raise
-            assert isinstance(page, admin.LockList)
-            locks += page.locks
-            cursor = page.cursor
-            if not cursor or monotonic() >= deadline:
-                break
-        return locks, cursor
 
     async def _get_traces(self, request: Request) -> ASGIApp:
         caller, query = self._charge_caller(request), read_query(request, TraceQuery)

@@ -165,7 +165,7 @@ def test_throttled_tenant_can_still_use_console(served: Served, visitor: Visitor
     visitor.sign_in(key)
     throttle(served, key)
     assert visitor.admin("lock.list").status_code == 200
-    assert visitor.get("/console/recipes", params={"kind": "elections"}).status_code == 200
+    assert visitor.get("/console/recipes", params={"kind": "jobs"}).status_code == 200
 
 
 def test_operator_sees_all_nodes_and_tenants(served: Served, visitor: Visitor) -> None:
