@@ -292,6 +292,19 @@ async def test_listings_and_flushes_respect_database_role_and_prefix(dial):
     assert replies == [["mine/other"], "+OK", [], "+OK", "v", "+OK", "$-1"]
 
 
+@pytest.mark.parametrize("stem", ["many/", "{many}/"])
+async def test_scan_returns_many_keys_in_few_pages_whatever_the_count(dial, stem):
+    client, names = await dial(), [f"{stem}{at}" for at in range(250)]
+    await client.pipeline("SELECT 5", *(f"SET {name} v" for name in names))
+    cursor, pages = None, []
+    while cursor != "0":
+        cursor, page = await client.call(f"SCAN {cursor or 0} MATCH {stem}* COUNT 1")
+        pages.append(page)
+    assert sorted(name for page in pages for name in page) == sorted(names)
+    assert len(pages) <= 3
+    await client.call("FLUSHDB")
+
+
 async def test_blpop_waits_until_the_lock_is_free_or_the_client_is_gone(dial, node, router, key):
     client, gone, caller = await dial(), await dial(), node.caller(router)
     grant = await router.operations.acquire(caller, Acquire(name=f"lock:{key}"))
