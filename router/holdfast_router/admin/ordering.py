@@ -62,7 +62,7 @@ async def ordered_locks(
         return {group for group, count in Counter(row.group for row in merged()).items() if count == share}
 
     # Names spread evenly, so a group rarely has more than this share of a page. One that does is read again.
-    share = limit + 1 if by_age or not cursor else min(limit + 1, 3 * limit // (2 * len(groups)) + 16)
+    share = min(limit + 1, 3 * limit // (2 * len(groups)) + 16)
     results = await _read_groups(groups, partial(read_first, share))
     truncated = {group for group, (rows, _) in results.items() if len(rows) == share <= limit}
     # A group may have fewer locks at its second read, which can make another group's share too small.

@@ -35,7 +35,7 @@ LISTED = {
     "holdfast_common.protocol.admin.days": "CSV_COLUMNS",
     "holdfast_common.protocol.frames": """
         SDK_HELD FOLLOWS_SLOT_TABLE.* PROCESS_SHIFT HAND_OVER_FLAG RELEASED_.* ENDED_BY_OWNER REFUSABLE ALLOWS_HANDOVERS
-        REGISTRATION_INDEX DURATION_BUCKETS FIRST_HOLDER_ONLY WITHOUT_ROWS
+        REGISTRATION_INDEX DURATION_BUCKETS FIRST_HOLDER_ONLY FROM_OWNER WITHOUT_ROWS
     """,
     "holdfast_common.protocol.history": "TO_.*",
     "holdfast_common.protocol.redis_keys": "HASH_PREFIX",

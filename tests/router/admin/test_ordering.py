@@ -13,6 +13,7 @@ from holdfast_router.admin import ordering
 from holdfast_router.admin.locks import LockAdmin
 from holdfast_router.admission.limiter import ADMIN_BURST_MIN, AdminLimiter
 from holdfast_shard.machine.handlers import ranking
+from holdfast_shard.machine.table import sorted_keys
 from tests.shard.machine.driver import Cluster, Op
 
 GROUPS = [1, 2, 3]
@@ -23,7 +24,8 @@ class Groups:
         self.clients = {group: Cluster().client() for group in GROUPS}
         self.silent, self.prefix, self.seconds = set(), "", 0.0
         monkeypatch.setattr(ordering, "time", SimpleNamespace(monotonic=lambda: self.seconds))
-        monkeypatch.setattr(ranking, "_SCANNED_MAX", 5000)
+        monkeypatch.setattr(ranking, "ROWS_MAX", 400)
+        monkeypatch.setattr(sorted_keys, "RUN_SIZE", 20)
 
     def acquire(self, names):
         """Acquire the names in this order, a millisecond apart, in random groups."""
@@ -78,14 +80,15 @@ async def test_one_large_slot_is_scanned_in_several_bounded_reads(groups, by_age
     assert (found, incomplete) == ((names[::-1] if by_age else names)[:100], [])
     answer = groups.clients[1].look(Kind.LIST, options=Options(change=encode(Ranking(1000, by_age))))
     assert answer.detail[1]
-    assert answer.token <= 5000 // ranking.SCANNED_PER_ROW + 2
+    assert answer.token <= 1.5 * ranking.ROWS_MAX
 
 
 async def test_groups_that_cannot_be_read_completely_are_named(groups, monkeypatch):
+    monkeypatch.setattr(sorted_keys, "RUN_SIZE", 1)
     groups.acquire(map(str, range(30)))
     groups.silent = {2}
     assert (await groups.page())[2] == [2]
-    monkeypatch.setattr(ranking, "_SCANNED_MAX", 1)
+    monkeypatch.setattr(ranking, "ROWS_MAX", 1)
     monkeypatch.setattr(ordering, "READS_MAX", 2)
     assert (await groups.page())[2] == GROUPS
     groups.silent = set(GROUPS)

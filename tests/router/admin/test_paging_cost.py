@@ -1,4 +1,4 @@
-"""Tests that paging by name costs each page the same, and stays right while the locks change."""
+"""Tests that paging by name or by age costs each page the same, and stays right while the locks change."""
 
 from random import Random
 
@@ -8,6 +8,7 @@ import pytest
 from holdfast_common.protocol.frames import Kind, RankedPage
 from holdfast_router.admin.ordering import ordered_locks
 from holdfast_shard.machine.handlers import ranking
+from holdfast_shard.machine.table import sorted_keys
 from tests.shard.machine.driver import Cluster, Op
 
 
@@ -26,24 +27,28 @@ class Groups:
         self.rows, self.views = self.rows + answer.token, self.views + len(page.locks)
         return page
 
-    async def pages(self, limit=100):
+    async def pages(self, limit=100, *, by_age=False):
         cursor = None
         while cursor != "":
             groups = list(range(len(self.clients)))
-            views, cursor, incomplete = await ordered_locks(groups, self.read, cursor or "", limit, by_age=False)
+            views, cursor, incomplete = await ordered_locks(groups, self.read, cursor or "", limit, by_age=by_age)
             assert not incomplete
             yield [view.name for view in views]
 
-    async def names(self):
-        return [name async for page in self.pages() for name in page]
+    async def names(self, *, by_age=False):
+        return [name async for page in self.pages(by_age=by_age) for name in page]
 
 
 @pytest.mark.parametrize("prefix", ["", "{tag}"])
-async def test_rows_read_for_a_whole_list_are_a_small_multiple_of_its_locks(prefix):
+@pytest.mark.parametrize("by_age", [False, True])
+async def test_rows_read_for_a_whole_list_are_a_small_multiple_of_its_locks(prefix, by_age):
     names = [f"{prefix}{number:04}" for number in range(6000)]
     groups = Groups(names)
-    assert await groups.names() == names
-    assert groups.rows < 3 * len(names)
+    assert await groups.names(by_age=by_age) == names
+    assert groups.rows < 6 * len(names)
+    groups.rows = 0
+    await anext(groups.pages(by_age=by_age))
+    assert groups.rows < 500, "the first page again"
 
 
 async def test_groups_send_little_more_than_their_share_of_a_page():
@@ -78,6 +83,7 @@ async def test_locks_released_between_two_reads_of_a_page_hide_no_other_groups_l
 
 async def test_pages_follow_changes_while_the_index_is_built_used_and_expired(monkeypatch):
     monkeypatch.setattr(ranking, "ROWS_MAX", 50)
+    monkeypatch.setattr(sorted_keys, "RUN_SIZE", 20)
     groups, rng, last = Groups([f"{number:03}" for number in range(0, 1000, 2)]), Random(0), ""
     (client,) = groups.clients
     async for page in groups.pages(10):

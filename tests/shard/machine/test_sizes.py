@@ -117,7 +117,7 @@ KINDS: dict[str, Grow] = {
 UNCOUNTED = {
     "have a budget for the whole group": "Account.history Account.contention",
     "add one reference to a counted row": "Client.sender KeyOrder._indexes",
-    "add a pair of references to a counted row, and only for a sorted list": "LockTable.listings",
+    "add a reference to a counted row while it is listed": "LockTable.listings Tenant.age_listing Tenant.name_listing",
     "do not grow with a tenant": """
         LockTable.observer LockTable.snapshot_observer LockTable.tenants_to_report LockTable.witness MoveResult.held
         MoveResult.slots MoveResult.stayed Pause.slots

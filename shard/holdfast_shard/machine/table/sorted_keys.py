@@ -6,13 +6,23 @@ The order is derived from the tables. It is not part of the replicated state, an
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from operator import attrgetter
 from typing import Any, Final
 
 SMALL_SIZE: Final = 512
 """The size up to which a table is always cheap enough to sort for each page. A table gets an index at twice this size,
 and loses it when it has shrunk to this size."""
 _PAGE_MAX: Final = 1024
+RUN_SIZE = 4096  # not Final, so that tests can lower it in compiled code
+"""The number of rows that a listing sorts in one step."""
+CHANGES_MAX = 4096  # not Final either
+"""The most changes that a listing keeps for its next read, which applies them all in one step."""
+
+Position = tuple[int, str]
+"""A slot and a lock name. An empty name stands for the start of the slot."""
+_START_OF: Final = attrgetter("start")
+_END_OF: Final = attrgetter("end")
 
 
 class SortedKeys:
@@ -54,14 +64,71 @@ class SortedKeys:
         return bisect_right(self._bounds, key, 1) - 1
 
 
-class Listing:
-    """The (name, slot) pairs of a tenant's locks in sorted order. Reads build it in steps, in the order of slots."""
+class Run:
+    """The sorted rows whose positions are above ``start`` and not above ``end``."""
 
-    def __init__(self) -> None:
-        self.keys = SortedKeys([("", 0)])  # This key matches no lock, and keeps the set from becoming empty.
-        self.missing_from = (0, "")
-        """The first (slot, name) that the keys do not cover yet."""
+    def __init__(self, start: Position, end: Position, rows: list[Any]) -> None:
+        self.start = start
+        self.end = end
+        self.rows = rows
+        self.first_size = len(rows)
+
+
+class Listing:
+    """A tenant's locks or holds in the order of ``rank_of``, which exists only while callers list them.
+
+    Reads build it one run at a time, and do all the sorting. A write only notes its row, and the release of a lock
+    that no read has seen cancels that note. Neither function may change its result for a row.
+    """
+
+    def __init__(self, rank_of: Callable[[Any], Any], position_of: Callable[[Any], Position]) -> None:
+        self.rank_of = rank_of
+        self._position_of = position_of
         self.expires_at = 0
+        self._runs: list[Run] = []
+        """The runs in the order of their positions. They do not overlap, but there may be gaps."""
+        self._changes: dict[Any, bool] = {}
+        """The rows that have been added (True) or removed (False) since the last read."""
+
+    def note_change(self, row: Any, is_added: bool) -> None:
+        if self._runs and self._changes.pop(row, None) is None:
+            self._changes[row] = is_added
+            if len(self._changes) > CHANGES_MAX:
+                self.clear()
+
+    def clear(self) -> None:
+        self._runs.clear()
+        self._changes.clear()
+
+    def apply_changes(self) -> int:
+        """Bring the runs up to date, and return the number of changes. Drop runs that have grown or shrunk much."""
+        changes, self._changes = self._changes, {}
+        for row, is_added in changes.items():
+            position = self._position_of(row)
+            index = bisect_left(self._runs, position, key=_END_OF)
+            if index < len(self._runs) and self._runs[index].start < position:
+                run = self._runs[index]
+                first = bisect_left(run.rows, self.rank_of(row), key=self.rank_of)
+                if is_added:
+                    run.rows.insert(first, row)
+                else:
+                    del run.rows[run.rows.index(row, first)]
+                if not run.first_size // 2 <= len(run.rows) <= run.first_size + RUN_SIZE:
+                    del self._runs[index]
+        return len(changes)
+
+    def run_after(self, position: Position) -> Run | None:
+        """Return the run that has the rows just above ``position``, if there is one."""
+        index = bisect_right(self._runs, position, key=_END_OF)
+        return self._runs[index] if index < len(self._runs) and self._runs[index].start <= position else None
+
+    def add_run(self, start: Position, end: Position, rows: list[Any]) -> Run:
+        """Sort the rows into a run that starts in a gap and replaces the runs that it overlaps."""
+        rows.sort(key=self.rank_of)
+        run = Run(start, end, rows)
+        first, last = bisect_right(self._runs, start, key=_END_OF), bisect_left(self._runs, end, key=_START_OF)
+        self._runs[first:last] = [run]
+        return run
 
 
 class KeyOrder:

@@ -7,9 +7,13 @@ from random import Random
 import msgspec
 import pytest
 
-from holdfast_common.protocol.frames import Kind, LockPage, Options, SessionPage
+from holdfast_common.protocol.batches import ranking_options
+from holdfast_common.protocol.frames import Kind, LockPage, MarkKind, Options, RankedPage, Ranking, SessionPage
 from holdfast_common.protocol.limits import SESSION_ID_BYTES
+from holdfast_common.protocol.names import slot_of
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.handlers import ranking
+from holdfast_shard.machine.table import sorted_keys
 from holdfast_shard.machine.table.sorted_keys import SMALL_SIZE, KeyOrder
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op
 
@@ -69,6 +73,82 @@ def test_list_under_a_large_tag_follows_releases_and_a_restore_from_a_snapshot()
         assert listed(client)[0] == sorted(tokens)
         if step == 0:
             cluster.restart()
+
+
+def test_repeated_list_by_prefix_scans_only_its_own_names_and_the_changes() -> None:
+    client = Cluster(LockMachine(GENESIS)).client()
+    acquire_all(client, ["mine/1", *(f"other/{number}" for number in range(6000))])
+    assert listed(client, prefix="{mine}/") == ([], 1)
+    assert listed(client, prefix="mine/")[0] == ["mine/1"]
+    for name, token in acquire_all(client, [f"brief/{number}" for number in range(300)]).items():
+        client.release(name, token)
+    client.acquire("mine/2")
+    found, rows = listed(client, prefix="mine/")
+    assert sorted(found) == ["mine/1", "mine/2"]
+    assert rows < 30
+
+
+def first_names(client: Client, prefix: str, query: Ranking) -> list[str]:
+    """Return the first names of a sorted list, like a router."""
+    ranks: list[tuple[object, str]] = []
+    cursor = None
+    while cursor != "":
+        options = ranking_options(query, cursor=cursor or "", limit=0)
+        page = msgspec.convert(client.look(Kind.LIST, prefix, options=options).detail, RankedPage)
+        ranks += [(view.holders[0].token if query.by_age else view.name, view.name) for view in page.locks]
+        cursor = page.cursor
+    return [name for _, name in sorted(ranks)[: query.count]]
+
+
+@pytest.mark.parametrize("by_age", [False, True])
+@pytest.mark.parametrize("prefix", ["", "{t}"])
+def test_sorted_read_is_bounded_among_marks_and_locks_with_many_holders(
+    prefix: str, by_age: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ranking, "ROWS_MAX", 100)
+    monkeypatch.setattr(sorted_keys, "RUN_SIZE", 50)
+    client, names = Cluster(LockMachine(GENESIS)).client(), [f"{prefix}a{number:02}" for number in range(40)]
+    for name in names:
+        for _ in range(20):
+            client.shared(name)
+    for number in range(2 * SMALL_SIZE):
+        client.mark(f"{prefix}z{number}", MarkKind.OFFER)
+    query = Ranking(40, by_age)
+    assert first_names(client, prefix, query) == names
+    for cursor in ("", f"{slot_of(1, '{t}')}:{{t}}z"):
+        answer = client.look(Kind.LIST, prefix, options=ranking_options(query, cursor=cursor, limit=0))
+        assert answer.token < 5 * ranking.ROWS_MAX
+
+
+@pytest.mark.parametrize(("seed", "tagged"), [(0, 0), (1, 30), (2, 2 * SMALL_SIZE - 10)])
+def test_lists_match_a_full_scan_while_locks_change_and_leave_the_snapshot_alone(
+    seed: int, tagged: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ranking, "ROWS_MAX", 150)
+    monkeypatch.setattr(sorted_keys, "RUN_SIZE", 8)
+    monkeypatch.setattr(sorted_keys, "CHANGES_MAX", 30)
+    cluster, rng = Cluster(LockMachine(GENESIS)), Random(seed)
+    client, holds = cluster.client(), []
+    acquire_all(client, [f"a{{t}}/{number}" for number in range(tagged)])
+    for _ in range(30):
+        for _ in range(rng.choice([1, 5, 10, 40])):
+            name = rng.choice(["a", "ab", "b/", "a{t}"]) + str(rng.randrange(40))
+            if holds and rng.random() < 0.35:
+                client.release(*holds.pop(rng.randrange(len(holds))))
+            elif rng.random() < 0.1:
+                client.mark(name, MarkKind.OFFER)
+            else:
+                holds.append((name, client.shared(name, ttl=rng.choice([1000, 50_000])).token))
+        cluster.pass_time(rng.choice([0, 1, 600]))
+        names, snapshot = sorted(listed(client)[0]), b"".join(cluster.machine.export())
+        prefix = rng.choice(["", "a", "ab1", "b/", "a{t}", "a{t}1", "c"])
+        under = [name for name in names if name.startswith(prefix)]
+        assert sorted(listed(client, prefix=prefix)[0]) == under
+        after = rng.choice(["", *under])
+        assert first_names(client, prefix, Ranking(25, False, after)) == [name for name in under if name > after][:25]
+        grants = sorted((each.token, name) for name in under for each in client.view(name).holders[:1])
+        assert first_names(client, prefix, Ranking(60, True)) == [name for _, name in grants[:60]]
+        assert b"".join(cluster.machine.export()) == snapshot
 
 
 def test_list_of_many_sessions_scans_each_session_about_once() -> None:

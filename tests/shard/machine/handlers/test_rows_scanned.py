@@ -7,7 +7,8 @@ import pytest
 from holdfast_common.protocol.frames import Kind, Options, Status
 from holdfast_common.protocol.limits import READ_ROWS_PER_GROUP_REQUEST_MAX, SESSION_ID_BYTES, SLOTS
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
+from holdfast_shard.machine.handlers.ranking import SLOTS_PER_ROW
+from holdfast_shard.machine.table.sorted_keys import RUN_SIZE
 from tests.shard.machine.driver import GENESIS, Cluster
 
 NOTHING = SLOTS // SLOTS_PER_ROW + 1
@@ -21,8 +22,9 @@ def test_listing_locks_or_holds_reports_the_number_of_rows_scanned() -> None:
     lease = mine.open(b"s" * SESSION_ID_BYTES)
     for at in range(50):
         mine.acquire(f"a{at}", lease=lease)
-    assert mine.look(Kind.LIST, "none").token == NOTHING + 50
-    assert mine.look(Kind.LIST, "a").token == NOTHING + 50 + 50, "each with its holder"
+    assert mine.look(Kind.LIST, "none").token == NOTHING + 1 + 50
+    assert mine.look(Kind.LIST, "none").token == 2, "the names are sorted now"
+    assert mine.look(Kind.LIST).token == NOTHING + 50 + 50, "each with its holder"
     assert theirs.look(Kind.LIST).token == NOTHING, "nothing tells of another's"
     assert mine.look(Kind.HOLDS, lease=lease).token == mine.look(Kind.SESSIONS).token + 49 == 51
     assert mine.look(Kind.HOLDS, options=Options(session=b"s" * SESSION_ID_BYTES)).token == 51
@@ -37,4 +39,4 @@ def test_truncated_list_reports_rows_scanned_so_far() -> None:
         mine.acquire(f"a{at}")
     page = mine.look(Kind.LIST, "none")
     assert page.status == Status.OK
-    assert READ_ROWS_PER_GROUP_REQUEST_MAX <= page.token < READ_ROWS_PER_GROUP_REQUEST_MAX + 100
+    assert READ_ROWS_PER_GROUP_REQUEST_MAX <= page.token < READ_ROWS_PER_GROUP_REQUEST_MAX + RUN_SIZE + 100
