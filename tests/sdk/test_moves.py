@@ -135,6 +135,25 @@ async def test_try_any_that_stays_postponed_names_the_cause(service, client):
         await soon(trying)
 
 
+# Lists.
+
+
+async def test_list_under_a_tag_reads_one_group_and_follows_a_move_before_the_table_arrives(service, client):
+    name = f"{{{A}}}/a"
+    await client.offer(name)
+
+    async def listed():
+        return [info.name async for info in client.list(name[:-1])]
+
+    assert await listed() == [name]
+    assert (service.count(1, Kind.LIST), service.count(2, Kind.LIST)) == (1, 0)
+    service.hand_over(name, 2)
+    listing = asyncio.create_task(listed())
+    await until(lambda: service.count(1, Kind.LIST) > 1)
+    service.announce_table()
+    assert await listing == [name]
+
+
 # Watches.
 
 

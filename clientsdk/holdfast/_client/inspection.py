@@ -16,9 +16,9 @@ from holdfast.core.refusals import refusal
 from holdfast.core.runtime import fail
 from holdfast.errors import InvalidArgument, Unavailable
 from holdfast_common.protocol.batches import page_options
-from holdfast_common.protocol.frames import Kind, LockPage, LockView, SessionPage, Status
+from holdfast_common.protocol.frames import FROM_OWNER, Kind, LockPage, LockView, SessionPage, Status
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
-from holdfast_common.protocol.names import check_name
+from holdfast_common.protocol.names import check_name, has_tag
 from holdfast_common.protocol.security.lockid import LockID, parse_lock_id
 
 Page = TypeVar("Page", LockPage, SessionPage)
@@ -74,15 +74,22 @@ async def check(transport: Transport, lock: str, token: int | None) -> bool:
 async def pages(
     transport: Transport, kind: Kind, prefix: str, page: int, page_type: type[Page]
 ) -> AsyncIterator[tuple[int, Page]]:
-    """Yield all pages of a listing with the number of their shard group, one group after another."""
+    """Yield all pages of a listing with the number of their shard group, one group after another.
+
+    A prefix with a tag needs only one group.
+    """
     if not 1 <= (size := integer_of(page, "page")) <= LIST_PAGE_MAX:
         raise InvalidArgument(f"page must be between 1 and {LIST_PAGE_MAX}, got {page}")
     prefix_of(prefix)
     await until_ready(transport)
-    for group in transport.core.known_groups() if kind == Kind.SESSIONS else transport.core.all_groups():
+    core, is_tagged = transport.core, has_tag(prefix)
+    groups = core.known_groups() if kind == Kind.SESSIONS else core.all_groups()
+    for group in [core.group_of(prefix)] if is_tagged else groups:
+        # A read without a group follows the tag's slot if it moves.
+        token, target = (FROM_OWNER, None) if is_tagged else (0, group)
         cursor = ""
         while True:
-            status, _, detail = await transport.ask(kind, prefix, 0, page_options(size, cursor), group)
+            status, _, detail = await transport.ask(kind, prefix, token, page_options(size, cursor), target)
             if status != Status.OK:
                 raise refusal(status, detail, prefix, None)
             listing = msgspec.convert(detail, page_type)

@@ -17,7 +17,7 @@ from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import Msg
 from holdfast_router.admission.limiter import ROWS_PER_OPERATION
-from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
+from holdfast_shard.machine.handlers.ranking import SLOTS_PER_ROW
 from tests.router.admission.quotas import quotas
 from tests.router.grpc.calling import Api
 from tests.router.service import OTHER_KEY, Sdk, Service
@@ -56,20 +56,20 @@ async def by_stream(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service, key=OTHER_KEY)
     for group in (1, 2):
-        await sdk.request(group, section(0, 1, [Op(Kind.LIST, name="none/")]), kind=Msg.READ)
+        await sdk.request(group, section(0, 1, [Op(Kind.LIST)]), kind=Msg.READ)
     sdk.connection.close()
 
 
 async def by_sdk(service: Service) -> None:
     async with holdfast.connect(f"holdfast://{service.address}", OTHER_KEY) as client:
-        assert [lock async for lock in client.list("none/")] == []
+        assert [lock async for lock in client.list()] == []
 
 
 async def by_http(service: Service) -> None:
     async with httpx.AsyncClient(base_url=f"http://{service.http}") as client:
         cursor = ""
         while True:
-            asked = {"prefix": "none/", "cursor": cursor}
+            asked = {"cursor": cursor}
             answer = await client.get("/v1/locks", params=asked, headers={"Authorization": f"Bearer {OTHER_KEY}"})
             assert answer.json()["locks"] == []
             if not (cursor := answer.json()["cursor"]):
@@ -80,14 +80,14 @@ async def by_grpc(service: Service) -> None:
     async with grpc.aio.insecure_channel(service.grpc) as channel:
         api, token = Api(channel, OTHER_KEY), ""
         while True:
-            page = await api.locks("List", pb.ListRequest(prefix="none/", page_token=token))
+            page = await api.locks("List", pb.ListRequest(page_token=token))
             if not (token := page.next_page_token):
                 return
 
 
 async def by_administration(service: Service) -> None:
     async with admin.connect(f"holdfast://{service.address}", OTHER_KEY) as client:
-        assert [lock async for lock in client.locks(prefix="none/")] == []
+        assert [lock async for lock in client.locks()] == []
 
 
 @pytest.mark.long
@@ -112,3 +112,20 @@ async def test_small_list_costs_one_operation(service: Service) -> None:
             await Api(channel, OTHER_KEY).sessions("ListSessions", spb.ListSessionsRequest())
 
     assert await cost(service, ask) <= 1
+
+
+@pytest.mark.parametrize("tag", ["{a}", "{d}"])
+async def test_list_under_a_tag_has_its_locks_and_marks_on_every_interface(service: Service, tag: str) -> None:
+    url, names = f"holdfast://{service.address}", [f"{tag}/held", f"{tag}/offered"]
+    async with holdfast.connect(url, OTHER_KEY) as client, admin.connect(url, OTHER_KEY) as manager:
+        await client.offer(names[1])
+        async with client.lock(names[0]), grpc.aio.insecure_channel(service.grpc) as channel:
+            assert [lock.name async for lock in client.list(tag, page=1)] == names
+            assert [lock.name async for lock in manager.locks(prefix=tag)] == names
+            assert [lock.name async for lock in manager.locks(prefix=tag, order="name")] == names
+            assert [lock.name async for lock in manager.locks(prefix=tag, order="age")] == names[:1]
+            api = Api(channel, OTHER_KEY)
+            first = await api.locks("List", pb.ListRequest(prefix=tag, page_size=1))
+            rest = await api.locks("List", pb.ListRequest(prefix=tag, page_token=first.next_page_token))
+            assert ([lock.name for lock in (*first.locks, *rest.locks)], rest.next_page_token) == (names, "")
+        await client.withdraw(names[1])
