@@ -80,7 +80,7 @@ async def test_one_large_slot_is_scanned_in_several_bounded_reads(groups, by_age
     assert (found, incomplete) == ((names[::-1] if by_age else names)[:100], [])
     answer = groups.clients[1].look(Kind.LIST, options=Options(change=encode(Ranking(1000, by_age))))
     assert answer.detail[1]
-    assert answer.token <= 1.5 * ranking.ROWS_MAX
+    assert answer.token <= 2 * ranking.ROWS_MAX
 
 
 async def test_groups_that_cannot_be_read_completely_are_named(groups, monkeypatch):

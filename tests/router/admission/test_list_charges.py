@@ -17,7 +17,7 @@ from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import Msg
 from holdfast_router.admission.limiter import ROWS_PER_OPERATION
-from holdfast_shard.machine.handlers.ranking import SLOTS_PER_ROW
+from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
 from tests.router.admission.quotas import quotas
 from tests.router.grpc.calling import Api
 from tests.router.service import OTHER_KEY, Sdk, Service
@@ -56,20 +56,20 @@ async def by_stream(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service, key=OTHER_KEY)
     for group in (1, 2):
-        await sdk.request(group, section(0, 1, [Op(Kind.LIST)]), kind=Msg.READ)
+        await sdk.request(group, section(0, 1, [Op(Kind.LIST, name="none/")]), kind=Msg.READ)
     sdk.connection.close()
 
 
 async def by_sdk(service: Service) -> None:
     async with holdfast.connect(f"holdfast://{service.address}", OTHER_KEY) as client:
-        assert [lock async for lock in client.list()] == []
+        assert [lock async for lock in client.list("none/")] == []
 
 
 async def by_http(service: Service) -> None:
     async with httpx.AsyncClient(base_url=f"http://{service.http}") as client:
         cursor = ""
         while True:
-            asked = {"cursor": cursor}
+            asked = {"prefix": "none/", "cursor": cursor}
             answer = await client.get("/v1/locks", params=asked, headers={"Authorization": f"Bearer {OTHER_KEY}"})
             assert answer.json()["locks"] == []
             if not (cursor := answer.json()["cursor"]):
@@ -80,14 +80,14 @@ async def by_grpc(service: Service) -> None:
     async with grpc.aio.insecure_channel(service.grpc) as channel:
         api, token = Api(channel, OTHER_KEY), ""
         while True:
-            page = await api.locks("List", pb.ListRequest(page_token=token))
+            page = await api.locks("List", pb.ListRequest(prefix="none/", page_token=token))
             if not (token := page.next_page_token):
                 return
 
 
 async def by_administration(service: Service) -> None:
     async with admin.connect(f"holdfast://{service.address}", OTHER_KEY) as client:
-        assert [lock async for lock in client.locks()] == []
+        assert [lock async for lock in client.locks(prefix="none/")] == []
 
 
 @pytest.mark.long

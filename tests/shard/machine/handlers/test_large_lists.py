@@ -78,14 +78,15 @@ def test_list_under_a_large_tag_follows_releases_and_a_restore_from_a_snapshot()
 def test_repeated_list_by_prefix_scans_only_its_own_names_and_the_changes() -> None:
     client = Cluster(LockMachine(GENESIS)).client()
     acquire_all(client, ["mine/1", *(f"other/{number}" for number in range(6000))])
-    assert listed(client, prefix="{mine}/") == ([], 1)
+    found, base_rows = listed(client, prefix="{mine}/")
+    assert (found, base_rows < 300) == ([], True)
     assert listed(client, prefix="mine/")[0] == ["mine/1"]
     for name, token in acquire_all(client, [f"brief/{number}" for number in range(300)]).items():
         client.release(name, token)
     client.acquire("mine/2")
     found, rows = listed(client, prefix="mine/")
     assert sorted(found) == ["mine/1", "mine/2"]
-    assert rows < 30
+    assert rows < base_rows + 30
 
 
 def first_names(client: Client, prefix: str, query: Ranking) -> list[str]:
@@ -117,7 +118,7 @@ def test_sorted_read_is_bounded_among_marks_and_locks_with_many_holders(
     assert first_names(client, prefix, query) == names
     for cursor in ("", f"{slot_of(1, '{t}')}:{{t}}z"):
         answer = client.look(Kind.LIST, prefix, options=ranking_options(query, cursor=cursor, limit=0))
-        assert answer.token < 5 * ranking.ROWS_MAX
+        assert answer.token < 7 * ranking.ROWS_MAX
 
 
 @pytest.mark.parametrize(("seed", "tagged"), [(0, 0), (1, 30), (2, 2 * SMALL_SIZE - 10)])

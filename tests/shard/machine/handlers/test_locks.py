@@ -511,7 +511,7 @@ def test_reads_beyond_the_budget_of_one_request_must_be_retried(one: Client) -> 
     assert 300 <= shown < READ_BYTES_PER_GROUP_REQUEST_MAX / 1024 + 300
     assert answers[0].status == Status.OK
     assert answers[-1].status == Status.AGAIN
-    nothing = one.cluster.client(2).run([Op(Kind.LIST) for _ in range(200)], read=True)
+    nothing = one.run([Op(Kind.LIST, 0, "none/") for _ in range(200)], read=True)
     assert sum(answer.status == Status.AGAIN for answer in nothing) > 100
 
 

@@ -7,7 +7,7 @@ import pytest
 from holdfast_common.protocol.frames import Kind, Options, Status
 from holdfast_common.protocol.limits import READ_ROWS_PER_GROUP_REQUEST_MAX, SESSION_ID_BYTES, SLOTS
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.handlers.ranking import SLOTS_PER_ROW
+from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
 from holdfast_shard.machine.table.sorted_keys import RUN_SIZE
 from tests.shard.machine.driver import GENESIS, Cluster
 
@@ -23,7 +23,7 @@ def test_listing_locks_or_holds_reports_the_number_of_rows_scanned() -> None:
     for at in range(50):
         mine.acquire(f"a{at}", lease=lease)
     assert mine.look(Kind.LIST, "none").token == NOTHING + 1 + 50
-    assert mine.look(Kind.LIST, "none").token == 2, "the names are sorted now"
+    assert mine.look(Kind.LIST, "none").token == NOTHING + 1, "the names are sorted now"
     assert mine.look(Kind.LIST).token == NOTHING + 50 + 50, "each with its holder"
     assert theirs.look(Kind.LIST).token == NOTHING, "nothing tells of another's"
     assert mine.look(Kind.HOLDS, lease=lease).token == mine.look(Kind.SESSIONS).token + 49 == 51

@@ -89,6 +89,11 @@ async def tagged_claim(tenant: Tenant) -> None:
     await tenant.sdk.try_any(prefix="{jobs}/")
 
 
+@billed_as("SDK: list locks under a `{tag}`")
+async def tagged_list(tenant: Tenant) -> None:
+    assert [each async for each in tenant.sdk.list("{jobs}/")] == []
+
+
 @billed_as(SDK_LIST, SDK_LIST)
 async def sdk_lists(tenant: Tenant) -> None:
     assert [each async for each in tenant.sdk.list("jobs/")] == [each async for each in tenant.sdk.sessions()] == []
