@@ -258,3 +258,53 @@ async def test_unfinished_work_backs_off_without_delaying_other_work(
     worker.cancel()
     await client.close()
     assert await in_use(other) == []
+
+
+async def finish_after_a_wait(sim: Simulation, client: Client, other: Client) -> None:
+    waiting = asyncio.create_task(finish_one(client))
+    await sim.advance(1)
+    await other.offer("orders/first")
+    await waiting
+    await sim.advance(1)
+
+
+async def test_worker_that_keeps_up_sends_each_group_one_claim_for_an_item(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
+    await finish_after_a_wait(sim, client, other)
+    wire.batches.clear()
+    await finish_after_a_wait(sim, client, other)
+    assert wire.count(Kind.CLAIM) == 3
+
+
+@pytest.mark.parametrize("wait", [0.01, None])
+async def test_offers_that_arrive_during_the_work_keep_their_order_in_each_group(
+    sim: Simulation, client: Client, other: Client, wire: Wire, wait: float | None
+) -> None:
+    await finish_after_a_wait(sim, client, other)
+    offered = [wire.names_in(group, 5) for group in (1, 2, 3)]
+    await other.offer(*(name for names in offered for name in names))
+    claimed = []
+    for _ in range(15):
+        async with client.claim_any(prefix="orders/", wait=wait) as order:
+            claimed.append(order.name)
+            await order.done()
+    assert [[name for name in claimed if name in names] for names in offered] == offered
+    assert wire.count(Kind.CANCEL) == 2, "only the claim that waited has anything to undo"
+
+
+@pytest.mark.parametrize("down", [1, 2, 3])
+@pytest.mark.parametrize("wait", [0.5, None])
+async def test_worker_that_keeps_up_passes_a_group_that_is_down(
+    sim: Simulation, client: Client, other: Client, wire: Wire, down: int, wait: float | None
+) -> None:
+    await finish_after_a_wait(sim, client, other)
+    wire.loses = lambda group, _: group == down
+    for name in wire.names_in(down % 3 + 1, 3):
+        claim = client.claim_any(prefix="orders/", wait=wait)
+        waiting = asyncio.create_task(claim.acquire())
+        await sim.advance(0.1)
+        await other.offer(name)
+        await sim.advance(1)
+        assert waiting.result().name == name
+        await waiting.result().done()
