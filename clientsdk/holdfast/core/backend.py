@@ -10,6 +10,7 @@ router, and :class:`holdfast.core.agent.hold.AgentHold` talks to the local agent
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from holdfast_common.protocol.frames import Loss, Options, Reason
@@ -49,6 +50,9 @@ class Backend(Protocol):
 
     def clock(self) -> float:
         """Return the time in milliseconds, on the clock that leases are measured with."""
+
+    def after(self, delay_ms: float, callback: Callable[[], None], /) -> None:
+        """Run the callback after a delay."""
 
     def check_open(self) -> None:
         """Raise :class:`ClientClosed` if the client rejects new requests."""

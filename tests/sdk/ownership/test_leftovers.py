@@ -68,3 +68,76 @@ def test_failed_acquire_does_not_outlive_its_simulation():
         simulation.spawn(lock.acquire).result()
         assert lock.held
         lock.release()
+
+
+class Witness:
+    """A callback for a loss, which lives as long as the record of its grant."""
+
+    def __call__(self, reason):
+        pass
+
+
+def drop(lock, alive):
+    alive.add(witness := Witness())
+    lock.on_lost(witness)
+
+
+@pytest.mark.usefixtures("without_collector")
+async def test_task_forgets_dropped_locks_when_their_session_ends(holdfast_sim):
+    client, alive = await holdfast.connect(), weakref.WeakSet()
+    async with client.session() as session:
+        for number in range(30):
+            drop(await session.lock(str(number)).acquire(), alive)
+        await holdfast_sim.advance()
+        assert len(alive) == 30
+    await holdfast_sim.advance()
+    assert not alive
+
+
+async def test_task_forgets_a_dropped_lock_one_ttl_after_its_loss(holdfast_sim):
+    client, alive = await holdfast.connect(), weakref.WeakSet()
+    drop(await client.lock("a", ttl=10).acquire(), alive)
+    await client.force_release("a")
+    await holdfast_sim.advance(11)
+    gc.collect()
+    assert not alive
+
+
+def test_thread_forgets_dropped_locks_when_their_session_ends(holdfast_sync_sim):
+    client, alive = holdfast.sync.connect(), weakref.WeakSet()
+    with client.session() as session:
+        for number in range(30):
+            drop(session.lock(str(number)).acquire(), alive)
+        holdfast_sync_sim.advance(2)
+        assert len(alive) == 30
+    holdfast_sync_sim.advance()
+    assert not alive
+
+
+@pytest.mark.parametrize("kind", ["lock", "session"])
+async def test_broken_lock_without_an_object_passes_on_when_its_task_ends(holdfast_sim, kind):
+    client, other, may_end = await holdfast.connect(), await holdfast.connect(), asyncio.Event()
+
+    async def work():
+        await (client.lock("a", ttl=60) if kind == "lock" else client.session(ttl=60).lock("a")).acquire()
+        await may_end.wait()
+
+    worker = asyncio.create_task(work())
+    await holdfast_sim.advance()
+    await other.force_release("a")
+    await holdfast_sim.advance(20)
+    gc.collect()
+    assert await other.try_lock("a") is None
+    may_end.set()
+    await worker
+    await holdfast_sim.advance()
+    async with other.lock("a", wait=0):
+        pass
+
+
+def test_thread_keeps_the_other_names_of_a_dropped_set_that_has_lost_one(holdfast_sync_sim):
+    client, other = holdfast.sync.connect(), holdfast.sync.connect()
+    client.lock_all(["a", "b"], ttl=10).acquire()
+    other.force_release("a")
+    holdfast_sync_sim.advance(30)
+    assert [other.get(name).held for name in "ab"] == [False, True]
