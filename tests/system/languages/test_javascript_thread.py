@@ -122,6 +122,20 @@ assert.match(warnings[0], /no threads.*maxStepMs/)
     run(program, cluster, name)
 
 
+def test_many_first_holds_cause_no_warning_of_a_leak(cluster, name):
+    program = """
+// The thread starts slowly, so that all holds wait for it.
+threads.Worker = class extends threads.Worker {
+  constructor(source, options) { super(`Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1000);${source}`, options) }
+}
+;(await import('node:module')).syncBuiltinESMExports()
+process.on('warning', (warning) => warnings.push(warning.name))
+await Promise.all(Array.from({ length: 20 }, (_, number) => holdfast.withLock(`${name}/${number}`, () => {})))
+assert.ok(!warnings.includes('MaxListenersExceededWarning'))
+"""  # noqa: E501
+    run(program, cluster, name)
+
+
 def test_thread_that_dies_is_replaced(cluster, name):
     program = """
 await holdfast.withLock(name, { ttlMs }, async () => {
