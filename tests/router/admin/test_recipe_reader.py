@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -10,7 +12,7 @@ from holdfast_common.protocol.errors import Unavailable
 from holdfast_common.protocol.frames import Answers, Kind, MarkKind
 from holdfast_router.admin import recipes
 from holdfast_router.admin.recipes import Gaps, RecipeReader
-from holdfast_router.recipe_metrics import read_recipe_gauges
+from holdfast_router.recipe_metrics import NAMED_MAX, read_recipe_gauges
 from holdfast_shard.machine.handlers import recipe_reads
 from tests.shard.machine.driver import Cluster
 
@@ -18,7 +20,7 @@ from tests.shard.machine.driver import Cluster
 class Groups:
     """Stands in for the router's internal client. Group 3 is down."""
 
-    def __init__(self, *names: str) -> None:
+    def __init__(self, *names: Iterable[str]) -> None:
         self._clients = {group: Cluster().client() for group in (1, 2)}
         for group, letters in enumerate(names, start=1):
             for name in letters:
@@ -49,3 +51,10 @@ async def test_failed_group_is_named_and_suppresses_the_metrics() -> None:
     assert [job.lock.name for job in jobs.jobs] == ["a"]
     assert jobs.gaps == queues.gaps == Gaps(missing_groups=[3])
     assert await read_recipe_gauges(reader, 1) is None
+
+
+async def test_metrics_scan_the_jobs_once_if_none_is_in_trouble() -> None:
+    groups = Groups(map(str, range(NAMED_MAX + 1)))
+    with patch.object(groups, "ask", wraps=groups.ask) as ask:
+        assert await read_recipe_gauges(RecipeReader(groups, lambda _: [1]), 1)
+    assert [call.args[2] for call in ask.call_args_list].count(Kind.JOBS) == 1
