@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from holdfast_common.protocol.admin.days import ListUsageDays, UsageDay, UsageDayList
 from holdfast_common.protocol.admin.history import resolve_range
 from holdfast_common.protocol.errors import InvalidArgument, NotFound, Throttled, Unavailable
-from holdfast_common.protocol.history import FindOwners, FindRecords, Owner, RecordKind, RecordPage
+from holdfast_common.protocol.history import FindOwners, FindRecords, Owner, Record, RecordKind, RecordPage
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.redact import quoted
 from holdfast_common.protocol.security.permissions import check_permission
@@ -135,12 +135,13 @@ class _Search:
         self._recorders = recorders
         self._caller = caller
         self._range_ms = range_ms
+        self._day_before_ms = max(range_ms.start - DAY_MS, 0)
         self._now_ms = directory.cluster_clock.now_ms()
         self._midnights: dict[int, list[Midnight]] = {}
 
     async def days_of(self, owner: Owner, tenant: Tenant | None, current: Reading | None) -> dict[int, UsageDay]:
         """Return a tenant's days by their start. ``tenant`` is None if it has been deleted."""
-        readings = [*await self._latest(owner, [RecordKind.USAGE], self._range_ms.start), *await self._daily(owner)]
+        readings = await self._daily(owner)
         if current is not None:
             readings.append(current)
         else:
@@ -162,26 +163,36 @@ class _Search:
         return [decode_reading(each.record.body) for each in page.records]
 
     async def _daily(self, owner: Owner) -> list[Reading]:
-        return [decode_reading(body) for body in await self._through_range(owner)]
+        """Return the last reading before the range, and those through it.
+
+        Queries are most of a bill's cost. One is enough if the tenant is new, or was active just before the range.
+        """
+        start_ms = self._range_ms.start
+        since_ms = self._day_before_ms if owner[1] < start_ms else 0
+        records = await self._through_range(since_ms, owner)
+        before = sum(each.at_ms < start_ms for each in records)
+        earlier = await self._latest(owner, [RecordKind.USAGE], since_ms) if since_ms and not before else []
+        return earlier + [decode_reading(each.body) for each in records[max(before - 1, 0) :]]
 
     async def _midnights_of(self, pool: int) -> list[Midnight]:
         if pool not in self._midnights:
-            self._midnights[pool] = list(map(decode_midnight, await self._through_range(None, midnight_key(pool))))
+            records = await self._through_range(self._range_ms.start, None, midnight_key(pool))
+            self._midnights[pool] = [decode_midnight(each.body) for each in records]
         return self._midnights[pool]
 
-    async def _through_range(self, owner: Owner | None, key: str = "") -> list[bytes]:
-        """Return the bodies of the records from the start of the range until after the end of its last day."""
-        since_ms, end_ms = self._range_ms.start, start_of_day(min(self._range_ms.stop - 1, self._now_ms)) + DAY_MS
-        limit = min(max(end_ms - since_ms, 0) // DAY_MS + 4, LIST_PAGE_MAX)
+    async def _through_range(self, since_ms: int, owner: Owner | None, key: str = "") -> list[Record]:
+        """Return the records from ``since_ms`` until after the end of the range's last day."""
+        end_ms = start_of_day(min(self._range_ms.stop - 1, self._now_ms)) + DAY_MS
+        limit = min(max(end_ms - self._range_ms.start, 0) // DAY_MS + 5, LIST_PAGE_MAX)
         query = FindRecords(
             self._caller, [RecordKind.USAGE], owner, since_ms, self._now_ms + 1, limit, key=key, oldest_first=True
         )
-        bodies: list[bytes] = []
+        records: list[Record] = []
         while True:
             page = await self._recorders.query(query, RecordPage)
-            bodies += (each.record.body for each in page.records)
+            records += (each.record for each in page.records)
             if not page.has_more or page.records[-1].record.at_ms >= end_ms:
-                return bodies
+                return records
             query = replace(query, after=page.records[-1].position)
 
 
