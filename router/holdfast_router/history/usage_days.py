@@ -176,7 +176,8 @@ class _Search:
 
     async def _midnights_of(self, pool: int) -> list[Midnight]:
         if pool not in self._midnights:
-            records = await self._through_range(self._range_ms.start, None, midnight_key(pool))
+            # Without the day before, the first reading after an idle time would look late.
+            records = await self._through_range(self._day_before_ms, None, midnight_key(pool))
             self._midnights[pool] = [decode_midnight(each.body) for each in records]
         return self._midnights[pool]
 

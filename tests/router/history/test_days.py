@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -115,6 +116,25 @@ async def test_idle_days_store_no_readings_and_are_no_gap(world: World) -> None:
     await world.at(7)
     assert await world.summary() == ["08-01 1", "08-06 4", "08-07 0 open"]
     assert await world.summary(since_ms=START + 5 * DAY, until_ms=START + 6 * DAY) == ["08-06 4"]
+
+
+async def test_range_has_the_same_days_after_active_and_idle_days(world: World) -> None:
+    for day, used in enumerate([1, 2, 0, 0, 0, 3, 4, 0, 5], start=2):
+        await world.at(day, used=used)
+    days = await world.summary()
+    for day in range(1, 11):
+        assert await world.summary(since_ms=START + (day - 1) * DAY) == [
+            each for each in days if each >= f"08-{day:02}"
+        ]
+
+
+@pytest.mark.parametrize("since_ms", [1, START + 2 * DAY])
+async def test_new_or_active_tenant_needs_one_query(world: World, since_ms: int) -> None:
+    for day in (2, 3, 4):
+        await world.at(day, used=1)
+    with patch.object(world.store, "query", wraps=world.store.query) as query:
+        await world.days(since_ms=since_ms)
+    assert sum(getattr(call.args[0], "owner", None) is not None for call in query.call_args_list) == 1
 
 
 async def test_usage_from_before_the_history_counts_on_the_day_of_the_creation(world: World) -> None:
