@@ -7,6 +7,7 @@ import itertools
 import json
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from unittest.mock import Mock, patch
 
 import grpc
@@ -26,13 +27,22 @@ from holdfast_common.protocol.text.addresses import split_address
 from holdfast_router.input import PacedInput
 from holdfast_router.operations.requests import Get
 from holdfast_router.overload import BURST_OPERATIONS, SUSPECT_S, WAIT_S_MAX
-from holdfast_router.turns import ITERATION_COST, REQUEST_COST, TURN_COST, Turns, loop_turns
+from holdfast_router.turns import (
+    BACKLOG_COST,
+    ITERATION_COST,
+    OVERLOAD_ITERATIONS,
+    REQUEST_COST,
+    SOLE_TURN_COST,
+    TURN_COST,
+    Turns,
+    loop_turns,
+)
 from loadtests.tenants.holders import FrameClient
 from loadtests.tenants.redis_client import RedisClient
 from tests.router.http import raw_client as http
 from tests.router.routers import OTHER
 from tests.router.sdk.listening import hello
-from tests.router.test_turns import ADDRESS, without_turns
+from tests.router.test_turns import ADDRESS, started_per_iteration, without_turns
 from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller
 from tests.support.agent import AgentProcess
@@ -249,6 +259,27 @@ async def test_many_small_tenants_cannot_make_an_iteration_long():
     assert sum(turns.try_spend(tenant, REQUEST_COST) for tenant in range(1000)) == ITERATION_COST // REQUEST_COST
     await asyncio.sleep(0)
     assert turns.try_spend(1000, REQUEST_COST)
+
+
+async def test_overloaded_router_starts_its_backlog_in_bursts_at_the_same_pace_and_in_the_same_order(monkeypatch):
+    turns, started = Turns(), []
+    declare_overload(turns.overload, monkeypatch)
+    burst = OVERLOAD_ITERATIONS * BACKLOG_COST // TURN_COST
+    for tenant in [*range(burst)] * 2:
+        turns.defer(tenant, TURN_COST, partial(started.append, tenant))
+    assert await started_per_iteration(started, burst) == [0] * (OVERLOAD_ITERATIONS - 1) + [burst]
+    assert turns.try_spend(burst, REQUEST_COST), "a tenant without a backlog does not wait for the next burst"
+    assert len(await started_per_iteration(started, 2 * burst)) == OVERLOAD_ITERATIONS
+    assert started == [*range(burst)] * 2
+
+
+async def test_long_turns_of_a_sole_tenant_do_not_lengthen_a_burst(monkeypatch):
+    turns, started = Turns(), []
+    declare_overload(turns.overload, monkeypatch)
+    for _ in range(200):
+        turns.defer(BUSY, TURN_COST, partial(started.append, None))
+    longest = max(await started_per_iteration(started, 200))
+    assert longest * TURN_COST < OVERLOAD_ITERATIONS * BACKLOG_COST + SOLE_TURN_COST
 
 
 async def test_crowd_of_waiting_tenants_gets_most_of_each_iteration():
