@@ -11,14 +11,17 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Final, Protocol
 
+import msgspec
 from starlette.types import Message, Scope
 
+from holdfast.errors import Unavailable
 from holdfast_common.protocol.stream import enable_keepalive
 
 from ..traces.trace import Trace
 from ..traces.tracer import log_fields
 from ..turns import Owner
 from . import asgi
+from .problem_details import MEDIA_TYPE, details_of
 
 EXCHANGE: Final = asgi.EXCHANGE
 TENANT: Final = "tenant"
@@ -59,9 +62,9 @@ class Exchange:
         "_connection",
         "_disconnect_callback",
         "_expects_continue",
-        "_finish",
         "_head",
         "_keeps_alive",
+        "_last_message",
         "_wakeup",
         "disconnected",
         "has_hung_up",
@@ -96,7 +99,8 @@ class Exchange:
         self._head = b""
         """The response headers. They are held back so that they can be sent in one write with a body of known
         length."""
-        self._finish: Callable[[], None] | None = None
+        self._last_message: Message | None = None
+        """The end of the response, while it waits to be written."""
         self.is_chunked = False
         """True if the response uses chunked encoding. Most such responses are open-ended event streams."""
         self._disconnect_callback: Callable[[], object] | None = None
@@ -215,24 +219,31 @@ class Exchange:
     def drain_waiter(self) -> asyncio.Future[None] | None:
         return self._connection.drain_waiter
 
-    def finish_soon(self, finish: Callable[[], None]) -> None:
-        """Call ``finish``, which must end the response, by the next iteration, even if the connection closes.
+    def finish_soon(self, message: Message) -> None:
+        """Write the end of the response and call its ``on_delivery`` by the next iteration, even after a disconnect.
 
         Responses that are ready together take less CPU time if they are sent together.
         """
-        self._finish = finish
+        self._last_message = message
         self._connection.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        finish, self._finish = self._finish, None
-        if finish is not None:
+        message, self._last_message = self._last_message, None
+        if message is not None:
             try:
-                finish()
+                self._deliver(message)
             finally:
                 self.close_if_unanswered()
 
+    def _deliver(self, message: Message) -> None:
+        is_delivered = True
+        if on_delivery := message["on_delivery"]:
+            is_delivered = not self.is_peer_closed
+            on_delivery(is_delivered)
+        self.write(message if is_delivered else _refusal_instead_of(message))
+
     def close_if_unanswered(self) -> None:
-        if not self.response_complete and self._finish is None:
+        if not self.response_complete and self._last_message is None:
             self._connection.transport.close()
 
     def write(self, message: Message) -> None:
@@ -279,6 +290,18 @@ class Exchange:
         head = b"".join(lines)
         assert head.count(b"\n") == len(lines), "a header must not contain a line break"
         return head + encoded + b"\r\n"
+
+
+def _refusal_instead_of(message: Message) -> Message:
+    """Return the error that replaces a grant that is undone, because a half-closed client may still read."""
+    error = Unavailable("the client closed its side of the connection: keep it open until the response")
+    details = msgspec.structs.replace(details_of(error), definite=False)
+    body = msgspec.json.encode(details)
+    if message["type"] == "http.response.body":  # Heartbeats have started an event stream.
+        return {**message, "body": b"event: problem\ndata: %b\n\n" % body}
+    fields = {"content-type": MEDIA_TYPE, "content-length": len(body), **details.headers}
+    head = "".join(f"{name}: {value}\r\n" for name, value in fields.items()).encode()
+    return {**message, "status": details.status, "head": head, "body": body}
 
 
 @lru_cache(1)

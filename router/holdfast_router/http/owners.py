@@ -19,8 +19,7 @@ from ..overload import WAIT_S_MAX
 from ..turns import Lane, Owner
 from . import responses
 from .endpoints import ADMINISTER, ENDPOINTS
-from .head import Request, api_key_of
-from .problem_details import may_be_retry
+from .head import Request, api_key_of, may_be_retry
 from .request import client_address
 
 _PRIORITY_PATHS: Final = re.compile(
@@ -65,7 +64,8 @@ class RequestOwners:
         return Lane.PRIORITY if _PRIORITY_PATHS.fullmatch(f"{scope['method']} {scope['path']}") else Lane.NEW
 
     def rejection(self, scope: Scope, tenant: int, waited_s: float) -> Message | None:
-        path, headers = scope["path"], scope["headers"]
+        path: str = scope["path"]
+        headers: list[tuple[bytes, bytes]] = scope["headers"]
         if waited_s < WAIT_S_MAX or not path.startswith("/v1/") or path == ADMINISTER.path:
             return None
         # Only the application adds the headers of CORS, and knows whether a retry's result is stored.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -55,11 +54,6 @@ class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.status == 401:
             headers["www-authenticate"] = 'Bearer realm="holdfast"'
         return headers
-
-
-def may_be_retry(headers: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Return whether an unread request may repeat one that has stolen a lock. Its errors are then not definite."""
-    return any(name == b"idempotency-key" for name, _ in headers)
 
 
 def details_of(error: HoldfastError) -> ProblemDetails:
