@@ -38,7 +38,11 @@ def segments(disk: Disk) -> list[str]:
 
 
 @dataclass
-class ReadGroup(RecoveredGroup):
+class ReadGroup:
+    term: int = 0
+    voted_for: int | None = None
+    compacted_index: int = 0
+    tombstone: Tombstone | None = None
     entries: list[Entry] = field(default_factory=list)
 
 

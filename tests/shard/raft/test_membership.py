@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 
 from holdfast_shard.raft import Role, VoterList
-from holdfast_shard.raft.log import CONFIG, has_known_type
+from holdfast_shard.raft.journal import Journal
+from holdfast_shard.raft.log import CONFIG, REGULAR, Log, has_known_type
+from holdfast_shard.raft.segments import segment_name
 from tests.shard.raft.cluster import Cluster, finish
 from tests.shard.raft.schedules import SMALL
+from tests.simulation.disk import SimDisk
 
 
 def test_group_grows_from_one_voter_to_five_and_shrinks_to_another_one() -> None:
@@ -70,6 +73,48 @@ def test_voters_survive_a_restart_of_all_nodes(compacted: bool) -> None:
         replica = cluster.start(number).host.replicas[1]
         assert (replica.voters, replica.config_index, replica.config_version) == ((1, 2, 3, 4), index, 7)
         assert (replica.log.first_index > index) == compacted
+
+
+def config_entry(*voters: int) -> bytes:
+    return CONFIG + VoterList(voters, 0, 0).encode()
+
+
+@pytest.mark.parametrize("other_entries", [0, 200], ids=["in place", "copied forward"])
+def test_start_finds_the_config_entries_without_reading_the_regular_ones(
+    monkeypatch: pytest.MonkeyPatch, other_entries: int
+) -> None:
+    disk = SimDisk()
+    journal, _ = Journal.open(disk, segment_bytes=1024)
+    for index, command in enumerate([REGULAR, config_entry(1, 2), REGULAR, config_entry(1), config_entry(1, 4)], 2):
+        journal.append_entry(1, index, 1, command)
+    journal.append_truncate(1, 5)
+    journal.append_entry(1, 5, 2, REGULAR)
+    for index in range(2, 3 + other_entries):
+        journal.append_entry(2, index, 1, bytes(200))
+        journal.mark_compacted(2, index - 1)
+        journal.flush()
+        journal.sync()
+    assert disk.exists(segment_name(1)) == (not other_entries)
+    journal.close()
+    journal, recovered = Journal.open(disk, segment_bytes=1024)
+    read, read_entry = [], Journal.read_entry
+    monkeypatch.setattr(Journal, "read_entry", lambda *where: read.append(where[2]) or read_entry(*where))
+    log = Log(1, journal, recovered[1], None)
+    log.reset_voters(VoterList((1,), 0, 0))
+    assert (log.config_at(2).voters, log.config, log.last_index) == ((1,), VoterList((1, 2), 3, 0), 5)
+    assert set(read) <= {3, 5}
+
+
+@pytest.mark.parametrize(("term", "voters"), [(1, (1, 2, 3)), (2, (1, 2))])
+def test_config_entry_after_an_installed_snapshot_counts_only_if_the_log_is_kept(
+    term: int, voters: tuple[int, ...]
+) -> None:
+    log = Log(1, Journal.open(SimDisk())[0], None, None)
+    for index, command in enumerate([config_entry(1, 2), REGULAR, config_entry(1, 2, 3)], 2):
+        log.add(command, index, 1)
+    log.restart_at(3, term)
+    log.reset_voters(VoterList((1, 2), 2, 0))
+    assert log.config.voters == voters
 
 
 def test_snapshot_has_the_voters_as_of_its_index_and_not_those_of_a_later_entry() -> None:
