@@ -201,15 +201,28 @@ class _Draft:
         assert self._file is not None, "written after finish or abort"
         try:
             self._file.write_all(self._buffers)
-            self._unsynced_bytes += self._buffered_bytes
-            if self._unsynced_bytes >= _SYNC_EVERY_BYTES:
-                self._file.sync()
-                self._unsynced_bytes = 0
         except DiskError:
             self.abort()
             raise
+        self._unsynced_bytes += self._buffered_bytes
         self._buffers.clear()
         self._buffered_bytes = 0
+
+    def take_sync(self) -> Callable[[], None] | None:
+        """Return the function that syncs the written data, if a sync is due. It may run in another thread."""
+        if self._file is None or self._unsynced_bytes < _SYNC_EVERY_BYTES:
+            return None
+        self._unsynced_bytes = 0
+        return self._file.sync
+
+    def run(self, sync: Callable[[], None] | None) -> None:
+        """Run the result of `take_sync` in this thread."""
+        try:
+            if sync is not None:
+                sync()
+        except DiskError:
+            self.abort()
+            raise
 
     def end(self) -> Callable[[], None]:
         """Write all remaining data. Return the function that syncs it, which may run in another thread."""
@@ -248,11 +261,16 @@ class SnapshotWriter:
 
     def write(self, chunk: bytes) -> None:
         """Append a chunk. Raise ValueError if it exceeds 64 MiB; a state machine must export smaller chunks."""
+        self._draft.run(self.append(chunk))
+
+    def append(self, chunk: bytes) -> Callable[[], None] | None:
+        """Do the work of `write`, but return a due sync. The caller must run it, in any thread, before it continues."""
         if len(chunk) > CHUNK_BYTES_MAX:
             raise ValueError(f"a snapshot chunk must be at most {CHUNK_BYTES_MAX} bytes, got {len(chunk)}")
         length = len(chunk).to_bytes(4, "little")
         self._draft.write(length + _CRC.pack(zlib.crc32(chunk, zlib.crc32(length))))
         self._draft.write(chunk)
+        return self._draft.take_sync()
 
     def finish(self) -> Snapshot:
         """Complete the file, make it durable under its final name, and delete older snapshots."""
@@ -294,6 +312,7 @@ class SnapshotReceiver:
 
     def write(self, data: bytes) -> None:
         self._draft.write(data)
+        self._draft.run(self._draft.take_sync())
 
     def finish(self) -> Snapshot:
         """Verify and publish the snapshot. If it is corrupt or not the announced one, delete it and raise

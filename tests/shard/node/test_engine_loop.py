@@ -10,6 +10,7 @@ import pytest
 
 from holdfast_common.servers.process import collector_paused, free_gradually
 from holdfast_shard.formation import new_formation
+from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.table.rows import Tenant
 from holdfast_shard.node.disk_speed import RECOVERY_S
 from holdfast_shard.node.disk_threads import RealThread
@@ -116,7 +117,9 @@ async def test_syncs_return_to_the_event_loop_when_the_disk_has_recovered(driver
     assert threads[0] is not threading.current_thread() is threads[-1]
 
 
-async def test_commits_continue_during_the_syncs_of_a_snapshot(driver):
+@pytest.mark.parametrize("mib", [0, 3])
+async def test_commits_continue_during_the_syncs_of_a_snapshot(driver, monkeypatch, mib):
+    monkeypatch.setattr(LockMachine, "export", lambda self: iter([bytes(1 << 20)] * mib))
     compaction, syncing, may_end = (
         driver.engine.host.replicas[1].compaction,
         threading.Semaphore(0),
@@ -131,7 +134,7 @@ async def test_commits_continue_during_the_syncs_of_a_snapshot(driver):
     driver.disk.on_sync = hold_in_thread
     driver.engine.host.begin_snapshot(1)
     driver.engine.wake()
-    for writes in (1, 2):  # The file, and then the directory.
+    for writes in range(1, mib + 3):  # Each MiB, the whole file, and then the directory.
         await until(lambda: syncing.acquire(blocking=False))
         await driver.write(1)
         assert (len(driver.replies), compaction.snapshot) == (writes, None)

@@ -73,15 +73,16 @@ def test_compaction_bounds_log_memory_under_load() -> None:
 
 
 def test_next_snapshot_is_due_and_overdue_at_multiples_of_the_last_one() -> None:
-    cluster = Cluster(1, config=ReplicaConfig(snapshot_log_bytes=10_000, kept_tail_bytes=1_000))
+    config = ReplicaConfig(snapshot_log_bytes=10_000, kept_tail_bytes=1_000)
+    cluster = Cluster(1, config=config)
     host = cluster.elect().host
     log, compaction = host.replicas[1].log, host.replicas[1].compaction
-    while compaction.snapshot is None or compaction.snapshot.size < 10_000:
+    while compaction.snapshot is None or compaction.snapshot.size < 20_000:
         cluster.put(bytes(1000))
     snapshot, cluster.snapshot_jobs = compaction.snapshot, False
     while not host.take_snapshot_jobs():
         cluster.put(bytes(1000))
-    assert 0 < log.bytes_after(snapshot.index) - LOG_PER_SNAPSHOT * snapshot.size < 2000
+    assert 0 < log.bytes_after(snapshot.index) - config.snapshot_log_bytes - LOG_PER_SNAPSHOT * snapshot.size < 2000
     while not compaction.is_overrun:
         cluster.put(bytes(1000))
     assert 0 < log.bytes_after(snapshot.index) - LOG_OVERRUN_FACTOR * snapshot.size < 2000

@@ -68,11 +68,11 @@ def test_groups_take_turns_so_that_each_snapshot_covers_about_twice_its_share():
 
 def test_large_state_is_not_written_for_the_entries_of_other_groups():
     cluster = single_node(2)
-    cluster.machine(1, 1).state_bytes = 5 * BUDGET_BYTES
+    cluster.machine(1, 1).state_bytes = state_bytes = int(5 * BUDGET_BYTES / LOG_PER_SNAPSHOT)
     for _ in range(500):
         cluster.put(PAYLOAD, 1)
         cluster.put(PAYLOAD, 2)
-        assert replay_bytes(cluster.nodes[1]) < (1.1 + LOG_PER_SNAPSHOT * 5) * BUDGET_BYTES
+        assert replay_bytes(cluster.nodes[1]) < 1.1 * BUDGET_BYTES + LOG_PER_SNAPSHOT * state_bytes
     assert cluster.replica(1, 1).compaction.snapshots_taken == 1
 
 

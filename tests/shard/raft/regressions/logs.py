@@ -131,7 +131,7 @@ def pipelining_sends_each_entry_once() -> None:
 
 @row("a returning follower gets a window", patch(replication.Replication, "window_open", lambda self, progress: True))
 def backlog_is_sent_in_windows() -> None:
-    config = ReplicaConfig(inflight_bytes=1 << 20, append_bytes=256 << 10)
+    config = ReplicaConfig(inflight_bytes=1 << 20, append_bytes=256 << 10, snapshot_log_bytes=64 << 20)
     cluster = Cluster(3, config=config)
     leader = cluster.elect()
     late = others(cluster, leader)[0]
