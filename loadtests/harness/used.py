@@ -62,7 +62,7 @@ def _applied(cluster: LocalCluster) -> dict[int, int]:
     return {replica.group: replica.applied for replica in node.groups if replica.group}
 
 
-def _moment(cluster: LocalCluster, applied: dict[int, int]) -> Moment:
+def moment_of(cluster: LocalCluster, applied: dict[int, int]) -> Moment:
     snapshots, journal_bytes = dict.fromkeys(applied, 0), 0
     for file in data_of(cluster).iterdir():
         if file.match("snapshot-*.snap"):
@@ -91,7 +91,7 @@ async def moments_between(cluster: LocalCluster, step: Callable[[], Awaitable[in
     while True:
         applied, read_again_at = _applied(cluster), time.monotonic() + STATUS_EVERY_S
         while time.monotonic() < read_again_at:
-            yield _moment(cluster, applied)
+            yield moment_of(cluster, applied)
             added = await step()
             applied = {group: index + added for group, index in applied.items()}
 
@@ -103,15 +103,11 @@ async def _single_calls(filler: Filler) -> int:
     return 2 * cycles
 
 
-async def first_turn(moments: AsyncIterator[Moment], calls_max: float = math.inf) -> list[Moment]:
-    """Return the moments of a turn that begins once every group has a new snapshot.
-
-    Return none if that takes more than ``calls_max`` calls.
-    """
+async def first_turn(moments: AsyncIterator[Moment]) -> list[Moment]:
+    """Return the moments of a turn that begins once every group has a new snapshot."""
     start = await anext(moments)
     while not (moment := await anext(moments)).has_snapshots_after(start):
-        if sum(moment.applied.values()) - sum(start.applied.values()) > calls_max:
-            return []
+        pass
     return await _turn_after(moment, moments)
 
 
@@ -134,18 +130,17 @@ class WorstMoments:
     def __init__(self) -> None:
         self._recent = deque[Moment]()
 
-    async def reach(self, cluster: LocalCluster, calls_max: float = math.inf) -> Moment | None:
-        """Make calls until a restart is nearly as costly as it gets. ``calls_max`` is that of :func:`first_turn`."""
+    async def reach(self, cluster: LocalCluster) -> Moment:
+        """Make calls until a restart is nearly as costly as it gets."""
         async with (
             Filler(cluster) as filler,
             contextlib.aclosing(moments_between(cluster, partial(_single_calls, filler))) as moments,
         ):
-            return await self.next_in(moments, calls_max)
+            return await self.next_in(moments)
 
-    async def next_in(self, moments: AsyncIterator[Moment], calls_max: float = math.inf) -> Moment | None:
+    async def next_in(self, moments: AsyncIterator[Moment]) -> Moment:
         if not self._recent:
-            if not (turn := await first_turn(moments, calls_max)):
-                return None
+            turn = await first_turn(moments)
             # The state still grows while it fills with ended holds, and a policy may follow its size.
             while NEARLY * _worst(later := await _turn_after(turn[-1], moments)) > _worst(turn):
                 turn = later

@@ -16,8 +16,6 @@ from .results import ROOT
 LAST_RELEASE = "load-reports/0.11.0"
 RELEASED_SDK = f"--sdk {LAST_RELEASE}/clientsdk"
 BUILD = ".venv/compiled-packages"
-EARLIER_BUILD = "load-reports/7d55e7f1"
-"""A compiled copy of a commit in which each group took a snapshot only after 16 MiB of its own log."""
 
 
 class Benchmark(NamedTuple):
@@ -44,9 +42,7 @@ def require_peers() -> None:
         raise RunFailed("\n".join(dict.fromkeys(filter(None, missing))))
 
 
-def require_earlier_build() -> None:
-    if not (ROOT / EARLIER_BUILD / "holdfast_shard").is_dir():
-        raise RunFailed(f"{EARLIER_BUILD} must be a build of that commit: see docs/reference/benchmark-methods.md")
+def require_etcd() -> None:
     if missing := Etcd.missing() or lean_client.missing():
         raise RunFailed(missing)
 
@@ -87,7 +83,7 @@ ROUTINE = {
     "saturation": Benchmark(0.6, "loadtests.scale saturation"),
 }
 ON_REQUEST = {
-    "restart": Benchmark(13, f"loadtests.scale restart --builds '' {EARLIER_BUILD} --etcd", require_earlier_build),
+    "restart": Benchmark(5, "loadtests.scale restart --etcd", require_etcd),
     "elastic": Benchmark(
         12,
         f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 {RELEASED_SDK}",

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import struct
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,7 +36,7 @@ from holdfast_shard.raft.log import ENTRY_OVERHEAD_BYTES, REGULAR
 from holdfast_shard.raft.segments import HEADER_BYTES
 from holdfast_shard.raft.snapshots import SnapshotStore
 from loadtests.harness.filler import CYCLE_TTL_MS, Filler, cycled_names
-from loadtests.harness.used import NODE, data_of, first_turn, moments_between
+from loadtests.harness.used import NODE, TIMEOUT_S, Moment, data_of, first_turn, moment_of
 from loadtests.harness.workers import RunFailed
 
 PADDED_BYTES = 64_000
@@ -61,24 +62,38 @@ class Lengths(NamedTuple):
     tail: int = 0
 
 
+async def _padded_moments(cluster: LocalCluster, filler: Filler) -> AsyncGenerator[Moment, None]:
+    """Add one padded entry to each group at a time, and yield the moments in between.
+
+    Their indices count only the padded entries, because the groups also write small ones of their own.
+    """
+    covered = dict.fromkeys(filler.names, 0)
+    snapshots = moment_of(cluster, covered).snapshots
+    for padded in itertools.count(1):
+        await asyncio.gather(*(filler.pad(group, PADDING) for group in filler.names))
+        applied = dict.fromkeys(covered, padded)
+        yield moment_of(cluster, applied)._replace(snapshots=covered)
+        # During a snapshot, these calls would add far more to the logs than single ones can.
+        async with asyncio.timeout(TIMEOUT_S):
+            while any(data_of(cluster).glob("snapshot-*.tmp")):
+                await asyncio.sleep(0.01)
+        earlier, snapshots = snapshots, moment_of(cluster, applied).snapshots
+        covered = {group: covered[group] if snapshots[group] == earlier[group] else padded for group in covered}
+
+
 async def longest_logs(cluster: LocalCluster) -> Lengths:
     """Return the peaks of a turn of snapshots. This kills the node, and leaves padding in its files."""
-    directory = data_of(cluster)
-
-    async def pad() -> int:
-        # During a snapshot, these calls would add far more to the logs than single ones can.
-        while any(directory.glob("snapshot-*.tmp")):
-            await asyncio.sleep(0.01)
-        await asyncio.gather(*(filler.pad(group, PADDING) for group in filler.names))
-        return 1
-
-    async with Filler(cluster) as filler, contextlib.aclosing(moments_between(cluster, pad)) as moments:
+    async with Filler(cluster) as filler, contextlib.aclosing(_padded_moments(cluster, filler)) as moments:
         turn = await first_turn(moments)
     cluster.kill(NODE)
-    with contextlib.closing(RealDisk(directory)) as disk, contextlib.closing(Journal.open(disk)[0]) as journal:
-        tail = sum(max(index - journal.indices(group)[0], 0) for group, index in turn[-1].snapshots.items())
-    backlog = max(each.backlog for each in turn)
-    return Lengths(PADDED_BYTES * backlog, max(each.journal_bytes for each in turn), PADDED_BYTES * tail)
+    snapshots = moment_of(cluster, turn[-1].applied).snapshots
+    with (
+        contextlib.closing(RealDisk(data_of(cluster))) as disk,
+        contextlib.closing(Journal.open(disk)[0]) as journal,
+    ):
+        tails = [journal.payload_sizes(group, journal.indices(group)[0], snapshots[group]) for group in filler.names]
+    tail = sum(size + ENTRY_OVERHEAD_BYTES for sizes in tails for size in sizes)
+    return Lengths(PADDED_BYTES * max(each.backlog for each in turn), max(each.journal_bytes for each in turn), tail)
 
 
 class _Log:

@@ -1,6 +1,6 @@
 """Measure the worst restart of a used node, beside a new node and etcd.
 
-Each build gets a cluster of one node, because every replica has the same log and state.
+The cluster has one node, because every replica has the same log and state.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from unittest import mock
 
 import msgspec
 import uvloop
@@ -24,11 +23,11 @@ from loadtests.harness.used import NODE, TIMEOUT_S, WorstMoments, data_of, held_
 from loadtests.harness.workers import RunFailed
 
 from .etcd_restart import etcd_row
-from .long_logs import Lengths, journal_bytes, lengthen, longest_logs
+from .long_logs import journal_bytes, lengthen, longest_logs
 from .restart_costs import MIB, Cost, Row, median_cost, peak_mib
 
-REAL_CALLS_MAX = 150_000
-"""The real calls that must bring every group to a snapshot. Otherwise their entries are appended instead."""
+REAL_CALLS_LOCKS_MAX = 100_000
+"""The most locks with which real calls reach the worst moment in a minute. With more, their entries are appended."""
 
 
 class Restarts(msgspec.Struct, frozen=True):
@@ -36,7 +35,7 @@ class Restarts(msgspec.Struct, frozen=True):
 
     @property
     def table(self) -> Table:
-        table = table_of("Worst restart of a node", ["build", "calls"])
+        table = table_of("Worst restart of a node", ["service", "calls"])
         numbers(table, ("held locks", "groups", "entries after snapshots", "journal MiB"))
         numbers(table, ("CPU s: new", "used", "used / new", "s until ready: new", "used"))
         numbers(table, ("peak MiB: running", "restarting"))
@@ -45,7 +44,7 @@ class Restarts(msgspec.Struct, frozen=True):
             sizes = row.locks, row.groups, row.entries, row.journal_mib
             times = new.cpu_s, used.cpu_s, used.cpu_s / new.cpu_s, new.ready_s, used.ready_s
             table.add_row(
-                row.build,
+                row.service,
                 "appended" if row.is_appended else "real",
                 *(f"{size:,.0f}" for size in sizes),
                 *(f"{each:.2f}" for each in times),
@@ -84,26 +83,17 @@ def _restart(cluster: LocalCluster, saved: Path, locks: int) -> Cost:
     return cost
 
 
-def _row(build: str, groups: int, locks: int, log_mib: int, repetitions: int) -> Row:
-    with (
-        mock.patch.dict(os.environ, {"PYTHONPATH": build} if build else {}),
-        LocalCluster(shape=Shape(1, groups, 1)) as cluster,
-    ):
+def _row(groups: int, locks: int, repetitions: int) -> Row:
+    with LocalCluster(shape=Shape(1, groups, 1)) as cluster:
         new = _save(cluster, "new")
         uvloop.run(hold_locks(cluster, locks))
-        worst = None if log_mib else uvloop.run(WorstMoments().reach(cluster, REAL_CALLS_MAX))
+        worst = uvloop.run(WorstMoments().reach(cluster)) if locks <= REAL_CALLS_LOCKS_MAX else None
         used, running_mib = _save(cluster, "used"), peak_mib(cluster.nodes[NODE].pid)
-        if worst:
-            entries = worst.backlog
-        else:
-            lengths = Lengths(groups * log_mib * MIB) if log_mib else uvloop.run(longest_logs(cluster))
-            cluster.kill(NODE)
-            entries = lengthen(used, lengths)
         return Row(
-            Path(build).name or "this build",
+            "Holdfast",
             locks,
             groups,
-            entries,
+            worst.backlog if worst else lengthen(used, uvloop.run(longest_logs(cluster))),
             journal_bytes(used) / MIB,
             running_mib,
             used=median_cost(lambda: _restart(cluster, used, locks), repetitions),
@@ -112,20 +102,17 @@ def _row(build: str, groups: int, locks: int, log_mib: int, repetitions: int) ->
         )
 
 
-def restart(
-    builds: Sequence[str], groups: Sequence[int], counts: Sequence[int], log_mib: int, repetitions: int, *, etcd: bool
-) -> Restarts:
-    """Measure each count of locks with the first number of groups, and the first count with the other numbers."""
+def restart(groups: Sequence[int], counts: Sequence[int], repetitions: int, *, etcd: bool) -> Restarts:
+    """Measure each count of locks with the first number of groups, and the last count with the other numbers too."""
     rows = []
 
     def add(row: Row) -> None:
         rows.append(row)
         print(row, file=sys.stderr, flush=True)
 
-    for at, locks in enumerate(counts):
-        for number in groups[:1] if at else groups:
-            for build in builds:
-                add(_row(build, number, locks, log_mib, repetitions))
+    for locks in counts:
+        for number in groups if locks == counts[-1] else groups[:1]:
+            add(_row(number, locks, repetitions))
         if etcd:
             add(etcd_row(locks, repetitions))
     return Restarts(rows)

@@ -30,7 +30,7 @@ class Cost(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    build: str
+    service: str
     locks: int
     groups: int
     entries: int

@@ -44,9 +44,4 @@ async def test_search_stops_near_the_longest_backlog_each_time(policy: Policy, p
     worst, moments = WorstMoments(), moments_of(policy)
     for _ in range(3):
         moment = await worst.next_in(moments)
-        assert moment is not None
         assert NEARLY**3 * peak <= moment.backlog <= peak
-
-
-async def test_search_gives_up_if_the_snapshots_are_too_far_away() -> None:
-    assert await WorstMoments().next_in(moments_of(together), calls_max=4000) is None
