@@ -252,15 +252,17 @@ class _LeaderPlan:
                     self.wait_reasons.append(f"group {group} should move into the leader zone, but {explanation}")
 
     def balance(self, ignored: Collection[int]) -> None:
-        """Spread the leaders of each pool, because pools differ in load, and then those of all groups."""
+        """Spread the leaders of each pool, and then those of all groups.
+
+        Pools differ in load, and the meta group has so little that it must not take the place of a shard group.
+        """
         leaders = self._groups_by_leader
         counted = self._replicas.keys() - set(ignored)
-        if len(self._pools) > 1:
-            for pool in self._pools:
-                self._balance_groups(leaders, counted.intersection(pool.groups))
-                if self.transfers:
-                    return
-            self._keeps_pools_spread = True
+        for pool in self._pools:
+            self._balance_groups(leaders, counted.intersection(pool.groups))
+            if self.transfers:
+                return
+        self._keeps_pools_spread = True
         self._balance_groups(leaders, counted)
 
     def _balance_groups(self, leaders: Mapping[int, list[int]], counted: Collection[int]) -> None:

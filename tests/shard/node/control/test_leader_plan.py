@@ -100,6 +100,12 @@ def test_groups_of_one_leader_spread_evenly_with_the_fewest_transfers(groups):
     assert all(len(transfers) == 1 for transfers in rounds.values())
 
 
+def test_meta_leader_takes_a_shard_group_from_a_node_that_leads_two():
+    leaders = [1, 2, 2, 3]
+    settle(leaders)
+    assert sorted(leaders[1:]) == [1, 2, 3]
+
+
 def test_leaders_spread_through_a_chain_if_the_idle_node_shares_no_group_with_the_busy_one():
     leaders = [1, 1, 2, 3]
     settle(leaders, [(1, 2, 3), (1, 2, 3), (2, 3, 4), (2, 3, 4)])
