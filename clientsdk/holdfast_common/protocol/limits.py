@@ -307,8 +307,6 @@ SLOW_MS: Final = 100
 TRACE_BURST_S: Final = 10.0
 """The size of a burst of traces, in seconds' worth of the trace rate."""
 
-GROUP_OPERATIONS_PER_S: Final = 5_000
-"""The load to plan for one group while the number of nodes is unknown. It is advice, and nothing enforces it."""
 CPU_WINDOW_S: Final = 300
 """The time over which a node averages the CPU use that it reports."""
 

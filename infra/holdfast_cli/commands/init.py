@@ -16,7 +16,6 @@ from holdfast_cli._streams import input_file
 from holdfast_cli.durations import parse_seconds
 from holdfast_cli.exits import CommandError, Exit, raising_on_sigterm
 from holdfast_cli.output import format_duration, note, print_json
-from holdfast_common.protocol.limits import GROUP_OPERATIONS_PER_S
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast_common.protocol.text.addresses import is_wildcard, join_address, split_address
@@ -35,11 +34,10 @@ if TYPE_CHECKING:
 
 GROUPS = 2
 _REPLICAS = 3
-_GROUPS_RULE = "Plan one for every node that you will ever run."
+_GROUPS_RULE = "Plan two for every machine that you will ever run."
 _GROUPS_ADVICE = (
-    "plan one group for every node that you will ever run. If you do not know their number, plan one group for every "
-    f"{GROUP_OPERATIONS_PER_S:,} operations per second (extrapolated), which leaves room to grow. Add groups before "
-    "clients hold thousands of locks, because held locks pin their slots: holdfast cluster set --groups N"
+    "plan two groups for every machine that you will ever run. Add groups before clients hold thousands of locks, "
+    "because held locks pin their slots: holdfast cluster set --groups N"
 )
 _FILE, _RESTORE = "FILE", "Restore"
 

@@ -134,6 +134,9 @@ def test_leader_that_is_short_of_cpu_is_a_warning(
     code, said = told_of(given, monkeypatch, capfd)
     assert code == 0
     assert "warning: node 1 leads groups of pool default and is short of CPU: it has used 87 % of a core" in said
+    assert "so add groups or a pool" in said  # Its only replica cannot be divided among further nodes.
+    leader.groups.append(replace(leader.groups[0], group=2))
+    assert "so add nodes" in told_of(given, monkeypatch, capfd)[1]
 
 
 def test_router_that_is_short_of_cpu_is_a_warning(monkeypatch, capfd):

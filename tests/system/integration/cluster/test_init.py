@@ -111,7 +111,7 @@ class Hosts:
     def found(self, out: str, *options: str) -> dict[str, Any]:
         done = self.init(out, *options)
         assert (done.returncode, ":8421/console" in done.stderr) == (0, True), done.stderr
-        assert ("plan one group for every 5,000 operations" in done.stderr) == ("--from" not in options)
+        assert ("plan two groups for every machine" in done.stderr) == ("--from" not in options)
         return json.loads(done.stdout)
 
     def clusters(self) -> set[str]:
@@ -210,9 +210,9 @@ def test_killed_init_founds_one_cluster_that_survives_one_lost_disk_and_stops_af
     assert (refused.returncode, "--from" in refused.stderr) == (1, True)
     assert not hosts.clusters()
 
-    second = hosts.init("second.json", "--groups", "1")
+    second = hosts.init("second.json", "--groups", "1", "--replicas", "1")
     assert json.loads(second.stdout)["cluster"] != keys["cluster"]
-    assert "the machines run 3 nodes, but only 1 of them can lead" in second.stderr
+    assert "the machines run 3 nodes, but only 1 of them can have a replica" in second.stderr
     hosts.start_router()
     assert hosts.run(keys, "lock", "held", "--", "true").returncode == 77
 

@@ -232,9 +232,23 @@ def test_raised_killed_and_wiped_machines_keep_locks_and_no_majority(machines: M
         machines.settled(7)
 
 
+@pytest.mark.guarantee
+def test_two_groups_use_six_nodes_and_survive_the_loss_of_a_leader(machines: Machines) -> None:
+    assert "warning" not in machines.found(processes=2, groups=2)
+    _, *groups = machines.settled(6)["groups"]
+    assert sorted(node for group in groups for node in group["voters"]) == [1, 2, 3, 4, 5, 6]
+    with machines.holding() as client:
+        [address] = (each["address"] for each in machines.settled(6)["nodes"] if each["node"] == groups[0]["leader"])
+        machines.running[host := address.rpartition(":")[0]].kill()
+        machines.running.pop(host).wait()
+        for number in range(12):
+            with client.lock(f"later/{number}", timeout=WAIT_S):
+                pass
+
+
 def test_faults_of_one_child_leave_its_siblings_voting(machines: Machines) -> None:
     host = HOSTS[0]
-    assert "the machines run 6 nodes, but only 2 of them" in machines.found(processes=2, groups=2)
+    machines.found(processes=2, groups=2)
     machines.settled(6)
     with machines.holding(), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         hung = machines.children(host)[2]["pid"]
