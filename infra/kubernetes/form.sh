@@ -7,7 +7,7 @@
 set -eu
 directory=${1:?usage: form.sh DIR [NAMESPACE [OPTIONS OF INIT]]} namespace=${2:-holdfast} wait_s=${WAIT_SECONDS:-600}
 shift $(($# < 2 ? 1 : 2))
-[ $# -gt 0 ] || set -- --groups 4
+[ $# -gt 0 ] || set -- --groups 6
 
 fail() {
     echo "form.sh: $*" >&2

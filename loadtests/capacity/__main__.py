@@ -1,6 +1,6 @@
 """Find the layout that a load needs, with the model in docs/reference/benchmark-methods.md.
 
-Run ``python -m loadtests.capacity --operations-per-s 5e4 1e6``. The costs are those of the benchmark ``steady`` in
+Run ``python -m loadtests.capacity --operations-per-s 5e4 1e6``. The costs are those of the benchmarks in
 ``loadtests/results.json``. ``--bench`` scales them to another machine. All results are extrapolated.
 """
 
@@ -19,8 +19,8 @@ from holdfast_shard.formation import GROUPS_MAX
 from loadtests.measure.results import FILE, Results
 from loadtests.steady.cases import Interface
 
-from .fitting import STEADY, bench_results, slowness
-from .layouts import Plan
+from .fitting import PLANNER_NEEDS, bench_results, slowness
+from .layouts import GROWTH_MIN, Plan
 from .model import Clients
 from .tables import AGENTS, layout_table, planner_of
 
@@ -28,7 +28,7 @@ PLAN_HELP = {
     "busy": "fraction of a core that a process uses at peak load. After the loss of a machine, it may use as much, "
     f"or {CPU_SHORT:g} if that is more",
     "cores": "cores per machine",
-    "growth": "groups per node, which is the factor by which the nodes can grow without new groups",
+    "growth": f"groups per node, at least {GROWTH_MIN:g}. Without new groups, the nodes can grow to three per group",
     "pools_max": "most pools. A tenant cannot be larger than its pool, so pass 1 if one tenant has most of the load",
     "bytes_each": "bytes per operation",
     "process_mb": "megabytes of a node or a router without held locks",
@@ -81,8 +81,8 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     plan = {field.name: getattr(options, field.name) for field in msgspec.structs.fields(Plan)}
     client_rates = [] if options.client_operations_per_s is None else [options.client_operations_per_s]
     values = [*options.operations_per_s, *client_rates, options.at_once, *plan.values()]
-    if not all(0 < value < math.inf for value in values) or options.busy > 1 or options.growth < 1:
-        parser.error("all values must be above 0, --busy must be at most 1, and --growth must be at least 1")
+    if not all(0 < value < math.inf for value in values) or options.busy > 1 or options.growth < GROWTH_MIN:
+        parser.error(f"all values must be above 0, --busy must be at most 1, and --growth at least {GROWTH_MIN:g}")
     if options.groups is not None and not 1 <= options.groups <= GROUPS_MAX:
         parser.error(f"--groups must be 1 to {GROUPS_MAX}, got {options.groups}")
     if options.interface in (Interface.HTTP, Interface.REDIS) and (options.at_once > 1 or client_rates):
@@ -97,7 +97,7 @@ def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
     results = Results.load(FILE)
     planner = planner_of(results)._replace(plan=options.plan, clients=options.clients, groups=options.groups)
-    note = f"Extrapolated. {results.label(STEADY)}"
+    note = f"Extrapolated. {results.label(*PLANNER_NEEDS)}"
     try:
         if options.bench:
             bench = bench_results(options.bench)

@@ -22,8 +22,9 @@ from loadtests.steady.results import Measured
 
 from .model import REPLICAS, Model, Prices, Timing, Work, dot, units
 
-BENCH, STEADY, LINKS, CHECK = "bench", "steady", "links", "layouts"
+BENCH, STEADY, REQUESTS, LINKS, CHECK = "bench", "steady", "requests", "links", "layouts"
 """The benchmarks that belong to the model."""
+PLANNER_NEEDS = STEADY, REQUESTS, LINKS
 SWEEPS = 2000
 ROUTER_UNITS = ("operation", "batch", "request", "second")
 REPLICA_UNITS = ("operation", "batch", "entry", "sync", "second")
@@ -151,6 +152,39 @@ def request_allowance_s(results: Results) -> float:
         return max(cores, 0.0) / (row.groups * work.requests)
 
     return max(excess_s(row) for row in fitted_rows(measured_of(results)) if row.groups > 1)
+
+
+def request_prices_s(model: Model, bursts: Recorded) -> tuple[float, float]:
+    """Return the CPU time of a further request for a leader and for a follower, without that of further entries."""
+    requests, entries, leader_us, followers_us = map(bursts.numbers, steady.BURST_COLUMNS)
+
+    def slope(values: Sequence[float]) -> float:
+        return statistics.linear_regression(requests, values).slope
+
+    entry_s = model.replica.entry + model.replica.sync
+    return (
+        max(slope(leader_us) / 1e6 - slope(entries) * (entry_s + model.leader.entry), 0.0),
+        max(slope(followers_us) / 1e6 / (REPLICAS - 1) - slope(entries) * entry_s, 0.0),
+    )
+
+
+def with_request_prices(model: Model, bursts: Recorded) -> Model:
+    """Return the model with the nodes' prices of a request from the benchmark ``requests``.
+
+    In the steady load, an entry has about one request, so the fit has found only the sum of their prices.
+    """
+
+    def divided(prices: Prices, request_s: float) -> Prices:
+        return prices._replace(request=request_s, entry=max(prices.entry + prices.request - request_s, 0.0))
+
+    leader_s, follower_s = request_prices_s(model, bursts)
+    leader = divided(model.leader, max(leader_s - follower_s, 0.0))
+    return model._replace(replica=divided(model.replica, follower_s), leader=leader)
+
+
+def priced_model_of(results: Results) -> Model:
+    [bursts] = results.benchmarks[REQUESTS].tables
+    return with_request_prices(model_of(results), bursts)
 
 
 def bench_results(path: Path) -> Results:

@@ -30,6 +30,8 @@ MACHINES_MAX = NODES_MAX // 4
 MACHINE_STEP = 1.05
 """The factor between the numbers of machines that the search tries, where that is more than one machine."""
 CLUSTERS_MAX = 100
+GROWTH_MIN = 0.33
+"""The groups per node at which each replica has a node to itself."""
 WORTH_A_POOL = 1.05
 """The gain in rate from which a layout with more pools is preferred."""
 WORTH_A_CLUSTER = 1.2
@@ -41,7 +43,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     busy: float = CPU_SHORT
     cores: int = 16
-    growth: float = 2.0
+    growth: float = 0.5
     pools_max: int = GROUP_POOLS_MAX
     bytes_each: float = 40.0
     process_mb: float = 300.0
@@ -66,7 +68,7 @@ class Layout(NamedTuple):
         return self.machines * self.routers // self.pools
 
 
-DEPLOYED = Layout(cases.DEPLOYED.nodes, 1, 1, 1, groups=15)
+DEPLOYED = Layout(cases.DEPLOYED.nodes, 1, 1, 1, cases.DEPLOYED.groups)
 
 
 class Links(NamedTuple):
@@ -205,8 +207,8 @@ class Planner(NamedTuple):
         plan, processes = self.plan, max(self.plan.cores - SPARE_CORES, 2)
         pools_max = 1 if self.groups else min(plan.pools_max, GROUP_POOLS_MAX)
         counts = pool_counts or {min(each, pools_max) for each in (*POOL_COUNTS, machines, 2 * machines)}
-        nodes_max = min(max(self.groups or NODES_MAX, REPLICAS), NODES_MAX)
-        node_counts = range(1, min(processes - 1, PROCESSES_MAX, nodes_max // machines) + 1)
+        with_replicas = math.ceil(REPLICAS * (self.groups or NODES_MAX) / machines)
+        node_counts = range(1, min(processes - 1, PROCESSES_MAX, NODES_MAX // machines, with_replicas) + 1)
         for pools, nodes in itertools.product(sorted(counts), node_counts):
             groups = self.groups or math.ceil(plan.growth * machines * nodes / pools)
             if pools * groups > GROUPS_MAX or (pools > 1 and groups > POOL_FIRST_GROUPS_MAX):

@@ -10,15 +10,15 @@ from loadtests.harness.tables import Recorded
 from loadtests.measure.results import Results
 from loadtests.steady.cases import Interface
 
-from .fitting import CHECK, LINKS, STEADY, fitted_rows, measured_of, model_of, request_allowance_s
-from .layouts import DEPLOYED, Layout, Links, Plan, Planner
+from .fitting import CHECK, LINKS, STEADY, fitted_rows, measured_of, model_of, priced_model_of, request_allowance_s
+from .layouts import DEPLOYED, GROWTH_MIN, Layout, Links, Plan, Planner
 from .model import REPLICAS, Clients, Prices
 
 FLEET, AGENT = "fleet-load", "saturation"
 """The benchmarks that measure what caches and agents serve."""
 MILLION = 1e6
-RATES, ONE_POOL_RATES = (MILLION, 3e6), (2e5, 5e5)
-ONE_POOL, POOLS = Plan(pools_max=1, growth=1), Plan(growth=1)
+RATES, ONE_POOL_RATES = (MILLION, 3e6), (3e5, 5e5)
+ONE_POOL, POOLS = Plan(pools_max=1), Plan()
 LAYOUT_COLUMNS = (
     "operations/s", "machines", "nodes per machine", "routers per machine", "pools", "`--groups` per pool",
     "routers per pool", "per machine: GB", "syncs/s", "Gbit/s",
@@ -34,16 +34,19 @@ CLIENTS = (
     Clients(interface=Interface.HTTP),
 )
 ALTERNATIVES = {
-    "one pool, one group per node": ONE_POOL,
-    "one pool, two groups per node": Plan(pools_max=1),
-    "pools, one group per node": POOLS,
-    "pools, two groups per node (the default)": Plan(),
+    "one pool, three nodes per group": Plan(pools_max=1, growth=GROWTH_MIN),
+    "one pool, two nodes per group": ONE_POOL,
+    "one pool, one node per group": Plan(pools_max=1, growth=1),
+    "pools, two nodes per group (the default)": POOLS,
+    "pools, one node per group": Plan(growth=1),
 }
+GROUP_COUNTS, MACHINE_COUNTS = (DEPLOYED.groups, 8, 12, 15), (3, 4, 6)
 
 
 def planner_of(results: Results) -> Planner:
     """Return the planner. Its routers get the allowance for each request, and any node may lead the meta group."""
-    [links], model, allowance_s = results.benchmarks[LINKS].tables, model_of(results), request_allowance_s(results)
+    [links] = results.benchmarks[LINKS].tables
+    model, allowance_s = priced_model_of(results), request_allowance_s(results)
     routers = {name: prices._replace(request=prices.request + allowance_s) for name, prices in model.routers.items()}
     return Planner(model._replace(routers=routers), Links.of(links, META_LEADER), Links.of(links, "router"))
 
@@ -107,6 +110,20 @@ def growth_table(planner: Planner) -> str:
         each: each.removesuffix(" per pool") for each in LAYOUT_COLUMNS if each not in ("pools", "routers per pool")
     }
     return _with_commands(loads, "cluster", columns)
+
+
+def group_table(planner: Planner) -> str:
+    """Return what one pool carries, by the groups that it was founded with and by its machines."""
+    rows = []
+    for groups in GROUP_COUNTS:
+        founded = planner._replace(groups=groups)
+        rates = (
+            founded.rate_of(DEPLOYED._replace(groups=groups)),
+            *(founded.fastest(each)[1] for each in MACHINE_COUNTS),
+        )
+        rows.append([str(groups), *(f"{rate:,.0f}" for rate in rates)])
+    columns = [f"{machines} machines, all cores" for machines in MACHINE_COUNTS]
+    return _markdown(1, ["groups", "operations/s: 3 machines, 2 cores of each", *columns], rows)
 
 
 def million_table(results: Results) -> str:
@@ -198,7 +215,7 @@ def _fit_errors(results: Results) -> str:
 
 def price_table(results: Results) -> str:
     """Return the fitted prices, and a sentence on how well the model reproduces the loads that it was fitted to."""
-    model = model_of(results)
+    model = priced_model_of(results)
     roles = {
         "router, SDK": model.routers[Interface.SDK],
         "router, Redis": model.routers[Interface.REDIS],

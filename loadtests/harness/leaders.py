@@ -6,7 +6,7 @@ from holdfast.cluster import LocalCluster
 
 TIMEOUT_S = 30.0
 TRIES = 10
-DEPLOY_GROUPS = 15
+DEPLOY_GROUPS = 6
 """The number of shard groups that docs/operations/deploy.md gives a new cluster."""
 BALANCED_S = 13.0
 """The time after its start by which a cluster has spread its leaders."""

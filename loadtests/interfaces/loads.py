@@ -51,6 +51,8 @@ class Load(msgspec.Struct, frozen=True):
 
 SDK = Interface(HOLDFAST, "SDK protocol", "sdk")
 TWO_GROUPS = Interface(HOLDFAST, "SDK protocol, 2 groups", "sdk", groups=2, operations=(CYCLE, READ))
+FIFTEEN_GROUPS = Interface(HOLDFAST, "SDK protocol, 15 groups", "sdk", groups=15, operations=(CYCLE, READ))
+"""The layout that Deploy founded up to release 0.11.0, and that existing clusters keep."""
 HTTP = Interface(HOLDFAST, "HTTP", "http")
 RESP = Interface(HOLDFAST, "Redis protocol", "redis")
 GRPC = Interface(HOLDFAST, "gRPC", "grpc")
@@ -62,6 +64,7 @@ REFERENCES = {
 INTERFACES = (
     SDK,
     TWO_GROUPS,
+    FIFTEEN_GROUPS,
     Interface(HOLDFAST, "SDK protocol, one connection", "sdk", shared=True, operations=(CYCLE, READ)),
     HTTP,
     RESP,
@@ -77,7 +80,7 @@ FURTHER_PEERS = (
     Interface(ZOOKEEPER, "ephemeral nodes", "zookeeper", operations=(CYCLE,)),
     Interface(REDIS, "in memory", "redis", operations=(CYCLE,)),
 )
-HEADLINE_ROWS = (SDK, RESP, HTTP, GRPC, TWO_GROUPS, REFERENCES[False], *FURTHER_PEERS)
+HEADLINE_ROWS = (SDK, RESP, HTTP, GRPC, TWO_GROUPS, FIFTEEN_GROUPS, REFERENCES[False], *FURTHER_PEERS)
 HEADLINE_COLUMNS = {
     "cycles/s, 1 caller": (1, CYCLE),
     "cycles/s, 64 callers": (64, CYCLE),

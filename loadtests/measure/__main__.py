@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 
 from holdfast_common.protocol.installation import uncompiled_advice
-from loadtests.capacity.fitting import CHECK, LINKS, STEADY
+from loadtests.capacity.fitting import CHECK, PLANNER_NEEDS, STEADY
 from loadtests.harness.workers import RunFailed
 
 from . import pages
@@ -55,7 +55,7 @@ def measure(options: argparse.Namespace) -> list[str]:
         raise RunFailed("the benchmarks must run compiled modules: use make measure")
     results = results_for(Setup.current(), FILE, replace=options.replace)
     names = options.names or unmeasured(ROUTINE, results)
-    names = [*(name for name in (STEADY, LINKS) if name not in results.benchmarks), *names]  # The model needs them.
+    names = [*(name for name in PLANNER_NEEDS if name not in results.benchmarks), *names]
     if STEADY in names:
         names = [*(name for name in names if name != CHECK), CHECK]  # A new fit needs a new check.
     chosen = {name: BENCHMARKS[name] for name in names}

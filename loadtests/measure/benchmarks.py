@@ -8,6 +8,7 @@ from typing import NamedTuple
 from loadtests.compare import lean_client
 from loadtests.compare.peers import PEERS
 from loadtests.compare.peers.etcd import Etcd
+from loadtests.harness.leaders import DEPLOY_GROUPS
 from loadtests.harness.workers import RunFailed
 from tests.system.released.checkout import RELEASE_0_11, check_out
 
@@ -54,6 +55,7 @@ def unpack_last_release() -> None:
 ROUTINE = {
     "bench": Benchmark(2.5, "loadtests.bench --seconds 2.5 --repetitions 5"),
     "steady": Benchmark(5.7, "loadtests.steady --turns 4 --seconds 2.5 --warm-up 0.5"),
+    "requests": Benchmark(0.8, "loadtests.steady.requests"),
     "keepalives": Benchmark(2.2, "loadtests.keepalives"),
     "layouts": Benchmark(1.4, "loadtests.capacity.check"),
     "interfaces": Benchmark(
@@ -99,7 +101,7 @@ ON_REQUEST = {
     "overload": Benchmark(
         16,
         "loadtests.tenants.overload --interfaces sdk http grpc redis --times 2 3 5 --tenants 20 --lines 100 --size 1 "
-        "--groups 15 --clients obeying --rounds 1 --peak-seconds 4 --pin",
+        f"--groups {DEPLOY_GROUPS} --clients obeying --rounds 1 --peak-seconds 4 --pin",
     ),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),

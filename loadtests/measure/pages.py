@@ -19,7 +19,7 @@ import msgspec
 
 from holdfast_cli.output import pluralize
 from loadtests.capacity import tables as capacity
-from loadtests.capacity.fitting import CHECK, LINKS, STEADY
+from loadtests.capacity.fitting import CHECK, PLANNER_NEEDS, REQUESTS, STEADY
 from loadtests.capacity.layouts import Planner
 from loadtests.floods.results import TITLE as FLOODS_TITLE
 from loadtests.harness.tables import Recorded, number_in
@@ -142,11 +142,11 @@ def caption(results: Results, name: str, subject: str) -> str:
 
 
 def prices_text(results: Results) -> str:
-    return f"{capacity.price_table(results)}\n\n*Fitted. {results.label(STEADY)}*"
+    return f"{capacity.price_table(results)}\n\n*Fitted. {results.label(STEADY, REQUESTS)}*"
 
 
 def extrapolated(table: Callable[[Results], str], *further: str) -> tuple[Collection[str], Callable[[Results], str]]:
-    needed = STEADY, LINKS, *further
+    needed = *PLANNER_NEEDS, *further
     return needed, lambda results: f"{table(results)}\n\n*Extrapolated. {results.label(*needed)}*"
 
 
@@ -165,13 +165,14 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
     "speed": (["interfaces"], speed_text),
-    "answers": (["compare", "bench", STEADY, LINKS], answers_text),
+    "answers": (["compare", "bench", *PLANNER_NEEDS], answers_text),
     "growth": planned(capacity.growth_table),
+    "group-counts": planned(capacity.group_table),
     "evidence": ([STEADY, CHECK], capacity.evidence_text),
     "million": extrapolated(capacity.million_table, capacity.FLEET, capacity.AGENT),
     "clients": planned(capacity.client_table),
     "alternatives": planned(capacity.alternative_table),
-    "prices": ([STEADY], prices_text),
+    "prices": ([STEADY, REQUESTS], prices_text),
 }
 """The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
 

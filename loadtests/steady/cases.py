@@ -8,10 +8,11 @@ import re
 from typing import NamedTuple
 
 from holdfast.cluster import Shape
+from loadtests.harness.leaders import DEPLOY_GROUPS
 
 ROUTERS = 3
-ONE_GROUP, DEPLOYED = Shape(groups=1), Shape(groups=9)
-"""The measured clusters. One group separates a leader's cost from a follower's. The other has Deploy's machines."""
+ONE_GROUP, DEPLOYED = Shape(groups=1), Shape(groups=DEPLOY_GROUPS)
+"""The measured clusters. One group separates a leader's cost from a follower's. The other is Deploy's."""
 
 
 class Interface(enum.StrEnum):

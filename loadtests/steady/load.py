@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import os
 import random
+import signal
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -20,6 +22,8 @@ HAND_OVERS_PER_S = 2
 HAND_OVERS_MAX = 0.01
 """The most hand-overs per operation. At a rate at which this applies, a router delays no writes anyway."""
 LOOP_RESOLUTION_S = 0.001
+PAUSE_S = 0.015
+"""The time for which a burst pauses the leader. It is below that from which a node counts as slow."""
 _LineT = TypeVar("_LineT", bound=Line)
 SINGLE_LINES: dict[Interface, Callable[[str], Line]] = {
     Interface.AGENT: AgentLine,
@@ -100,6 +104,22 @@ class Load:
                     caller.call(size, due_at)
                 call_at += self._random.expovariate(calls_per_s)
         await _settle(self._all_lines())
+        return tally
+
+    async def burst(self, routers: int, operations: int, bursts: int, leader_pid: int) -> Tally:
+        """Divide each burst's operations among the routers, and pause the leader until those have sent them."""
+        tally, callers = Tally(), [lines[0] for lines in self._sdk_lines[:routers]]
+        for line in callers:
+            line.tally = tally
+        for _ in range(bursts):
+            os.kill(leader_pid, signal.SIGSTOP)
+            try:
+                for line in itertools.islice(itertools.cycle(callers), operations):
+                    line.call(1, time.perf_counter())
+                await asyncio.sleep(PAUSE_S)
+            finally:
+                os.kill(leader_pid, signal.SIGCONT)
+            await _settle(callers)
         return tally
 
     def close(self) -> None:

@@ -19,6 +19,8 @@ MEDIAN_S_MAX = 0.05
 """The median latency above which a load counts as not carried."""
 CASE_COLUMNS = ("groups", "routers", "operations/s", "at once")
 SIZE_COLUMNS = ("per batch", "per request", "per entry", "per sync")
+BURST_COLUMNS = ("requests", "entries", "CPU µs: leader", "both followers")
+"""The results of the benchmark ``requests``, which the capacity model reads."""
 CPU_COLUMNS = ("clients", "agent", "CPU µs: routers", "nodes", "the leader")
 
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -19,6 +19,7 @@ from loadtests.harness.routers import Router, routers_of
 from loadtests.harness.workers import RunFailed
 
 from .cases import Case, Interface
+from .lines import Tally
 from .load import Load
 from .results import Turn
 
@@ -56,15 +57,20 @@ class Stage:
     async def take_turn(self, case: Case, schedule: Schedule) -> Turn:
         async with self._load.connected(case.interface):
             await self._load.run(case, schedule.warm_up)
-            return await self._measure(case, schedule.seconds)
+            return await self._measure(case, lambda: self._load.run(case, schedule.seconds))
 
-    async def _measure(self, case: Case, seconds: float) -> Turn:
+    async def take_bursts(self, routers: int, operations: int, bursts: int) -> Turn:
+        """Measure bursts of single operations, each of which reaches the only group's leader while that is paused."""
+        [leader], case = self.leader(), Case(operations, routers=routers)
+        return await self._measure(case, lambda: self._load.burst(routers, operations, bursts, leader))
+
+    async def _measure(self, case: Case, run: Callable[[], Awaitable[Tally]]) -> Turn:
         routers = [router.pid for router in self._routers[: case.routers]]
         agents = self._agents if case.interface is Interface.AGENT else []
         roles = [os.getpid()], agents, routers, self._nodes(), self.leader()
         before = self._counts()
         meters = [CpuMeter(pids) for pids in roles]
-        tally = await self._load.run(case, seconds)
+        tally = await run()
         used_s = [meter.seconds() for meter in meters]
         counts = [new - old for new, old in zip(self._counts(), before, strict=True)]
         return Turn(tally, self._load.held, *counts, *used_s)

@@ -27,7 +27,7 @@ from loadtests.harness.tables import Recorded
 from loadtests.measure import pages
 from loadtests.measure.results import ROOT, Results
 from loadtests.steady.cases import PUBLISHED, Case, Interface
-from loadtests.steady.results import Measured
+from loadtests.steady.results import BURST_COLUMNS, Measured
 
 US = 1e-6
 ROUTER = Prices(operation=2 * US, batch=60 * US, request=200 * US, second=0.01)
@@ -66,10 +66,27 @@ def test_split_load_sets_the_price_of_a_batch_for_nodes_but_not_for_routers() ->
     assert dearer.routers == usual.routers
 
 
-def test_founded_cluster_grows_with_its_groups_and_has_one_for_every_node() -> None:
-    layout, rate = PLANNER._replace(groups=9).fastest(3)
-    assert (layout.pools, layout.groups, layout.nodes) == (1, 9, 3)
+def test_founded_cluster_grows_to_one_node_for_every_replica() -> None:
+    layout, rate = PLANNER._replace(groups=2).fastest(3)
+    assert (layout.pools, layout.groups, layout.nodes) == (1, 2, 2)
     assert rate > PLANNER.rate_of(DEPLOYED)
+
+
+def test_bursts_move_the_price_of_a_request_out_of_that_of_an_entry() -> None:
+    def row(requests: int, entries: int) -> list[str]:
+        follower_us = 500 + 10 * requests + 250 * entries
+        return [*map(str, (requests, entries, follower_us + 120 * requests + 200 * entries, 2 * follower_us))]
+
+    bursts = Recorded("", 0, list(BURST_COLUMNS), [row(1, 1), row(4, 1), row(16, 2)])
+    priced = fitting.with_request_prices(MODEL, bursts)
+    assert (priced.replica.request, priced.replica.entry) == pytest.approx((10 * US, 90 * US))
+    assert (priced.leader.request, priced.leader.entry) == pytest.approx((120 * US, 160 * US))
+
+
+def test_deploys_groups_carry_more_on_three_machines_than_further_groups() -> None:
+    planner = tables.planner_of(Results.load())
+    deployed, *others = (planner._replace(groups=groups).fastest(3)[1] for groups in tables.GROUP_COUNTS)
+    assert deployed >= max(others)
 
 
 def test_fitted_prices_are_never_negative() -> None:
@@ -131,12 +148,12 @@ def test_smallest_layout_carries_its_load_and_has_groups_to_grow() -> None:
     assert clusters == 1
     assert max(PLANNER.usage(layout, 5e5)) <= Plan().busy
     assert layout.nodes + layout.routers < Plan().cores
-    assert layout.pools * layout.groups >= 2 * layout.machines * layout.nodes
+    assert layout.pools * layout.groups >= Plan().growth * layout.machines * layout.nodes
     assert PLANNER.fastest(layout.machines - 1)[1] < 5e5
 
 
 def test_tiny_load_gets_three_machines_with_one_node_and_router_each() -> None:
-    assert PLANNER.smallest(10) == (Layout(3, 1, 1, 1, 6), 1)
+    assert PLANNER.smallest(10) == (Layout(3, 1, 1, 1, 2), 1)
 
 
 def test_small_pools_carry_more_calls_than_one_pool() -> None:
@@ -186,7 +203,7 @@ def test_published_predictions_are_those_of_the_present_model() -> None:
 )
 def test_pages_and_chart_give_the_same_advice_as_init(file: str) -> None:
     text = re.sub(r"[\s#*]+", " ", (ROOT / file).read_text())
-    assert re.search("one (group )?for every node that you will ever run", text)
+    assert re.search("two (groups )?for every machine that you will ever run", text)
 
 
 def test_first_layout_is_the_cluster_that_the_manual_founds() -> None:
@@ -252,7 +269,7 @@ def test_plan_follows_its_options(capsys: pytest.CaptureFixture[str]) -> None:
         "--busy 0.001",
         "--hold-s nan",
         "--busy 2",
-        "--growth 0.5",
+        "--growth 0.3",
         "--groups 0",
         "--bench /no",
         "--interface http --at-once 2",

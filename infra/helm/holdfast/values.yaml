@@ -35,8 +35,8 @@ init:
   # after the installation, and never move it.
   before: ""
   # The number of shard groups with which the Job founds the cluster, and of the replicas in each. Groups are hard to
-  # add later, so plan one for every node that you will ever run (node.replicas times node.processes).
-  groups: 4
+  # add later, so plan two for every machine that you will ever run (node.replicas).
+  groups: 6
   replicas: 3
 
 node:

@@ -64,7 +64,7 @@ def test_default_release_is_founded_by_hand_and_grows_and_replaces_a_lost_volume
     nodes, router = [f"holdfast-node-{number}" for number in range(4)], "holdfast-router"
     plane.add_namespace("locks", "restricted")
     plane.add_volumes(4)
-    assert "exec holdfast-node-0 -- holdfast init --groups 15\n" in helm(plane, "install", "holdfast", "locks", {})
+    assert "exec holdfast-node-0 -- holdfast init --groups 6\n" in helm(plane, "install", "holdfast", "locks", {})
     plane.await_scheduled("locks", {"holdfast-node": 3, router: 1})
 
     def settled_nodes(*arguments: str) -> dict[int, str]:
