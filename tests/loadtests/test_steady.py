@@ -16,6 +16,7 @@ import uvloop
 from loadtests.harness.tables import RECORD_VARIABLE, Recorded
 from loadtests.measure.results import ROOT
 from loadtests.steady import __main__ as command
+from loadtests.steady import requests
 from loadtests.steady.cases import Case, parse_case
 from loadtests.steady.load import sleep_until
 from loadtests.steady.results import measured_in
@@ -38,6 +39,12 @@ def test_steady_load_measures_every_interface_and_splits_calls_by_group(tmp_path
     assert [round(row.per_batch) for row in rows] == [5, 1, 1, 1, 1, 1]
     assert all(row.nodes_us > 0 and row.routers_us > 0 for row in rows)
     assert [row.agent_us > 0 for row in rows] == [False, False, True, False, False, False]
+
+
+@pytest.mark.long
+def test_each_router_of_a_burst_sends_the_leader_a_request() -> None:
+    table = Recorded.of(requests.request_table(uvloop.run(requests.measure(turn_count=1, bursts=3))))
+    assert all(sent >= routers for sent, routers in zip(table.numbers("requests"), requests.ROUTER_COUNTS, strict=True))
 
 
 def test_released_options_keep_their_defaults_and_one_router() -> None:
