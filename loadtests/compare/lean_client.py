@@ -33,7 +33,9 @@ def build(to: Path, commit: str | None = None) -> Path:
     if commit:
         client = to.with_suffix(".go")
         client.write_bytes(subprocess.check_output(["git", "show", f"{commit}:{GO_CLIENT}"], cwd=SOURCE))
-        replaced[str(SOURCE.resolve().parents[2] / GO_CLIENT)] = str(client)
+        ours = SOURCE.resolve().parents[2] / GO_CLIENT
+        # An empty name hides a file. The optional files of the package fit only the client of the checkout.
+        replaced = dict.fromkeys(map(str, ours.parent.glob("*.go")), "") | {str(ours): str(client)}
     overlay = to.with_suffix(".json")
     overlay.write_text(json.dumps({"Replace": replaced}))
     subprocess.run(["go", "build", "-buildvcs=false", "-overlay", overlay, "-o", to], cwd=SOURCE.resolve(), check=True)
