@@ -47,7 +47,7 @@ LISTED = {
     "holdfast_shard.formation": "Formation .*_VERSION VERSION_.*",
     "holdfast_shard.founding.record": "Record",
     "holdfast_shard.machine.base": ".*_VERSION",
-    "holdfast_shard.machine.handlers.inspection": "GRANT_KIND_NAMES",
+    "holdfast_shard.machine.handlers.lock_views": "GRANT_KIND_NAMES",
     "holdfast_shard.machine.meta": "SNAPSHOT_VERSION.*",
     "holdfast_shard.machine.meta_state.share_rules": "HELD SESSIONS",
     "holdfast_shard.machine.records": "LAPSED",
