@@ -6,7 +6,6 @@ from functools import lru_cache
 from typing import Final
 
 import grpc
-from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import ErrorInfo, QuotaFailure, RetryInfo
 from google.rpc.status_pb2 import Status
@@ -46,8 +45,9 @@ def retry_after_ms(error: HoldfastError) -> int:
     return delay_ms
 
 
-def duration_of(milliseconds: int) -> Duration:
-    return Duration(seconds=milliseconds // 1000, nanos=milliseconds % 1000 * 1_000_000)
+def duration_of(milliseconds: int) -> dict[str, int]:
+    """Return the fields of a ``Duration``. Protobuf would copy a nested message by encoding and decoding it."""
+    return {"seconds": milliseconds // 1000, "nanos": milliseconds % 1000 * 1_000_000}
 
 
 def encode_error(error: HoldfastError, *, definite: bool = True) -> tuple[grpc.StatusCode, str, Metadata]:
