@@ -242,7 +242,7 @@ def test_two_groups_use_six_nodes_and_survive_the_loss_of_a_leader(machines: Mac
         machines.running[host := address.rpartition(":")[0]].kill()
         machines.running.pop(host).wait()
         for number in range(12):
-            with client.lock(f"later/{number}", timeout=WAIT_S):
+            with client.lock(f"later/{number}", wait=WAIT_S):
                 pass
 
 
