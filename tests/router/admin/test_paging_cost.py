@@ -6,8 +6,10 @@ import msgspec
 import pytest
 
 from holdfast_common.protocol.frames import Kind, RankedPage
+from holdfast_common.protocol.limits import SLOTS
 from holdfast_router.admin.ordering import ordered_locks
 from holdfast_shard.machine.handlers import ranking
+from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
 from holdfast_shard.machine.table import sorted_keys
 from tests.shard.machine.driver import Cluster, Op
 
@@ -45,10 +47,11 @@ async def test_rows_read_for_a_whole_list_are_a_small_multiple_of_its_locks(pref
     names = [f"{prefix}{number:04}" for number in range(6000)]
     groups = Groups(names)
     assert await groups.names(by_age=by_age) == names
-    assert groups.rows < 7 * len(names)
+    page_rows = SLOTS // SLOTS_PER_ROW  # Every page is charged for the slots, although it skips them.
+    assert groups.rows - page_rows * len(names) // 100 < 3 * len(names)
     groups.rows = 0
     await anext(groups.pages(by_age=by_age))
-    assert groups.rows < 800, "the first page again"
+    assert groups.rows - page_rows < 3 * 100, "the first page again"
 
 
 async def test_groups_send_little_more_than_their_share_of_a_page():

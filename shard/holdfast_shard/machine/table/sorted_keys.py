@@ -85,24 +85,26 @@ class Listing:
         self.rank_of = rank_of
         self._position_of = position_of
         self.expires_at = 0
+        self.is_churning = False
+        """Whether too many rows had changed when the latest list began, so that new runs would not last either."""
         self._runs: list[Run] = []
         """The runs in the order of their positions. They do not overlap, but there may be gaps."""
         self._changes: dict[Any, bool] = {}
-        """The rows that have been added (True) or removed (False) since the last read."""
+        """The rows that have been added (True) or removed (False) since the last read, until there are too many."""
 
     def note_change(self, row: Any, is_added: bool) -> None:
-        if self._runs and self._changes.pop(row, None) is None:
+        if len(self._changes) <= CHANGES_MAX and self._changes.pop(row, None) is None:
             self._changes[row] = is_added
             if len(self._changes) > CHANGES_MAX:
-                self.clear()
+                self._runs.clear()
 
-    def clear(self) -> None:
-        self._runs.clear()
-        self._changes.clear()
-
-    def apply_changes(self) -> int:
+    def apply_changes(self, *, starts_list: bool) -> int:
         """Bring the runs up to date, and return the number of changes. Drop runs that have grown or shrunk much."""
         changes, self._changes = self._changes, {}
+        if starts_list:
+            self.is_churning = len(changes) > CHANGES_MAX
+        if not self._runs:
+            return 0
         for row, is_added in changes.items():
             position = self._position_of(row)
             index = bisect_left(self._runs, position, key=_END_OF)

@@ -101,6 +101,24 @@ def first_names(client: Client, prefix: str, query: Ranking) -> list[str]:
     return [name for _, name in sorted(ranks)[: query.count]]
 
 
+def test_first_page_by_name_sorts_no_runs_while_locks_change_too_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_keys, "CHANGES_MAX", 30)
+    client, names = Cluster(LockMachine(GENESIS)).client(), [f"{{{number % 40}}}{number}" for number in range(4000)]
+    acquire_all(client, names)
+
+    def rows() -> int:
+        answer = client.look(Kind.LIST, options=ranking_options(Ranking(5, False), cursor="", limit=0))
+        assert [view.name for view in msgspec.convert(answer.detail, RankedPage).locks] == sorted(names)[:5]
+        return answer.token
+
+    sorting, searching = rows(), rows()
+    for turn in range(2):
+        acquire_all(client, [f"{{z}}{turn}/{number}" for number in range(40)])
+        assert rows() < sorting / 3
+    assert rows() >= sorting, "the changes have stopped"
+    assert rows() <= searching + 10
+
+
 @pytest.mark.parametrize("by_age", [False, True])
 @pytest.mark.parametrize("prefix", ["", "{t}"])
 def test_sorted_read_is_bounded_among_marks_and_locks_with_many_holders(

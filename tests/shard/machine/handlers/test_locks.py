@@ -512,7 +512,7 @@ def test_reads_beyond_the_budget_of_one_request_must_be_retried(one: Client) -> 
     assert answers[0].status == Status.OK
     assert answers[-1].status == Status.AGAIN
     nothing = one.run([Op(Kind.LIST, 0, "none/") for _ in range(200)], read=True)
-    assert sum(answer.status == Status.AGAIN for answer in nothing) > 100
+    assert sum(answer.status == Status.AGAIN for answer in nothing) > 120, "each costs at least 256 rows for the slots"
 
 
 def test_truncated_page_returns_cursor(one: Client) -> None:
