@@ -9,10 +9,12 @@ import pytest
 from holdfast_common.protocol.admin.requests import ListLocks
 from holdfast_common.protocol.errors import InvalidArgument, Throttled, Unavailable
 from holdfast_common.protocol.frames import Answers, Kind, Options, RankedPage, Ranking, SessionPage, Status, encode
+from holdfast_common.protocol.limits import SLOTS
 from holdfast_router.admin import ordering
 from holdfast_router.admin.locks import LockAdmin
 from holdfast_router.admission.limiter import ADMIN_BURST_MIN, AdminLimiter
 from holdfast_shard.machine.handlers import ranking
+from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
 from holdfast_shard.machine.table import sorted_keys
 from tests.shard.machine.driver import Cluster, Op
 
@@ -80,7 +82,7 @@ async def test_one_large_slot_is_scanned_in_several_bounded_reads(groups, by_age
     assert (found, incomplete) == ((names[::-1] if by_age else names)[:100], [])
     answer = groups.clients[1].look(Kind.LIST, options=Options(change=encode(Ranking(1000, by_age))))
     assert answer.detail[1]
-    assert answer.token <= 2 * ranking.ROWS_MAX
+    assert answer.token <= SLOTS // SLOTS_PER_ROW + ranking.ROWS_MAX + 2 * sorted_keys.RUN_SIZE + 2
 
 
 async def test_groups_that_cannot_be_read_completely_are_named(groups, monkeypatch):
@@ -124,6 +126,21 @@ async def test_session_pages_are_sorted_and_keep_the_parts_of_a_session_together
         pages.append([(view.session, group) for group, view in page])
     assert [part for page in pages for part in page] == sorted(parts)
     assert [len(dict(page)) for page in pages] == [10, 10, 9]
+
+
+async def test_list_under_a_tag_does_not_continue_at_a_position_in_another_group():
+    reads = []
+
+    async def ask(group, *_, options, **__):
+        reads.append((group, options.cursor))
+        return Answers(bytes([Status.OK]), [0], [0], {0: [[], "7:{t}a"]})
+
+    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: GROUPS, lambda tenant, name: (2, 7), None)
+    cursor = "1/3000:"  # A router of 0.11.0 reads every group.
+    for _ in range(2):
+        page = await admin.locks(SimpleNamespace(number=1), ListLocks(prefix="{t}", cursor=cursor), charged=False)
+        cursor = page.cursor
+    assert reads == [(2, ""), (2, "7:{t}a")]
 
 
 async def test_page_that_needs_many_reads_delays_the_next_sorted_list_of_its_tenant():
