@@ -135,6 +135,24 @@ async def test_broken_lock_without_an_object_passes_on_when_its_task_ends(holdfa
         pass
 
 
+def test_thread_releases_the_other_names_of_a_dropped_set_when_it_ends_long_after_a_loss(holdfast_sync_sim):
+    client, other = holdfast.sync.connect(), holdfast.sync.connect()
+
+    def work():
+        client.lock_all(["a", "b"], ttl=10).acquire()
+        other.force_release("a")
+        client.lock("gate", wait=60).acquire().release()
+
+    with other.lock("gate"):
+        worker = holdfast_sync_sim.spawn(work)
+        holdfast_sync_sim.advance(30)
+        gc.collect()
+        assert other.get("b").held
+    worker.result()
+    holdfast_sync_sim.advance(2)
+    assert not other.get("b").held
+
+
 def test_thread_keeps_the_other_names_of_a_dropped_set_that_has_lost_one(holdfast_sync_sim):
     client, other = holdfast.sync.connect(), holdfast.sync.connect()
     client.lock_all(["a", "b"], ttl=10).acquire()
