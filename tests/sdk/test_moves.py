@@ -185,6 +185,22 @@ async def test_prefix_watch_never_shows_a_moved_offer_as_gone(service, client, o
     await until_shows(watch, name=A, marks=())
 
 
+@pytest.mark.parametrize("target", [2, NEW])
+async def test_watch_under_a_tag_reads_one_group_and_follows_its_slot(service, client, other, target):
+    first, second = f"{{{A}}}/a", f"{{{A}}}/b"
+    await other.offer(first)
+    watch = client.watch(prefix=first[:-1])
+    assert (await anext(watch)).name == first
+    assert (service.count(1, Kind.LIST), service.count(2, Kind.LIST)) == (1, 0)
+    service.hand_over(first, target)
+    service.announce_table()
+    async with other.lock(second):
+        info = await soon(anext(watch))
+        assert (info.name, info.held) == (second, True)
+    await other.withdraw(first)
+    await until_shows(watch, name=first, marks=())
+
+
 async def test_prefix_watch_shows_a_lock_that_the_target_granted_before_the_table_arrived(service, client):
     watch = client.watch(prefix="jobs/")
     await client.offer(B)

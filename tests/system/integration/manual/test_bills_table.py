@@ -28,6 +28,7 @@ WRITE = "acquire (even if busy), renew or release"
 READ = "get a lock"
 EMPTY_CLAIM = "claim by prefix that finds nothing and does not wait"
 SDK_LIST = "SDK: list locks or sessions"
+SDK_WATCH = "SDK: watch a lock, or a prefix with a `{tag}`"
 SDK_SESSION = "SDK: a session's start or end in a group where it locks"
 LIST = "HTTP, gRPC: list locks or sessions, or watch"
 OPEN = "HTTP, gRPC: open a session"
@@ -60,7 +61,7 @@ def billed_as(*rows: str) -> Callable[[Workload], None]:
     return lambda workload: WORKLOADS.update({workload: rows})
 
 
-@billed_as(WRITE, WRITE, WRITE, READ, "SDK: watch a lock", "offer a name", "offer a name")
+@billed_as(WRITE, WRITE, WRITE, READ, SDK_WATCH, "offer a name", "offer a name")
 async def sdk_locks(tenant: Tenant) -> None:
     async with tenant.sdk.lock("a", ttl=TTL_MS / 1000) as lock:
         await lock.renew()
@@ -99,10 +100,10 @@ async def sdk_lists(tenant: Tenant) -> None:
     assert [each async for each in tenant.sdk.list("jobs/")] == [each async for each in tenant.sdk.sessions()] == []
 
 
-@billed_as("SDK: watch a prefix")
+@billed_as("SDK: watch another prefix", SDK_WATCH)
 async def sdk_watch(tenant: Tenant) -> None:
-    watch = tenant.sdk.watch(prefix="jobs/")
-    await until(lambda: watch.is_complete, 30, interval_s=0.05)
+    watches = [tenant.sdk.watch(prefix=prefix) for prefix in ("jobs/", "{jobs}/")]
+    await until(lambda: all(watch.is_complete for watch in watches), 30, interval_s=0.05)
 
 
 @billed_as(SDK_SESSION, WRITE, WRITE, SDK_SESSION)
