@@ -142,19 +142,19 @@ def _cleared_unless_exact(self: Log, index: int, term: int) -> None:
 @row("a tail behind the snapshot survives a restart", patch(Log, "_align_with_snapshot", _cleared_unless_exact))
 def kept_tail_survives_restart_of_all() -> None:
     cluster = Cluster(3, config=SMALL)
-    for n in range(60):
+    for n in range(65):
         cluster.put(b"%d:" % n + bytes(400))
     cluster.settle()
     snapshot = replica(cluster.nodes[1]).compaction.snapshot
     assert snapshot is not None
-    assert replica(cluster.nodes[1]).log.first_index < snapshot.index < replica(cluster.nodes[1]).last_index
+    assert replica(cluster.nodes[1]).log.first_index < snapshot.index < replica(cluster.nodes[1]).last_index - 1
     for number in cluster.nodes:
         cluster.crash(number)
     for number in cluster.nodes:
         cluster.start(number)
     cluster.put(b"after", limit_s=20)
     cluster.settle()
-    assert len(cluster.machine(1).payloads()) == 61
+    assert len(cluster.machine(1).payloads()) == 66
 
 
 @row("the commit index starts at the snapshot's", patch(Log, "getRaftCommitIndex", lambda self: 1))
