@@ -1,6 +1,6 @@
 """A pytest plugin that records the real-time tests that ran out of time, for ``repeat.py``: ``--defer-timeouts=DIR``.
 
-The run then exits with 0, unless it had any other failure. CONTRIBUTING.md states the rule.
+The run then exits with 0, unless it had any other failure. docs/internals/ci.md states the rule.
 """
 
 from __future__ import annotations

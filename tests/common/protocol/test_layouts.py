@@ -13,7 +13,7 @@ A layout differs from tests/common/protocol/layouts.txt. Its definition says whe
 
 - Never reorder, renumber or remove a released member, and never change its type or its default.
 - If it is in log entries or snapshots, even an addition needs a new level, and lower levels must keep their encoding.
-  Otherwise replicas diverge. See "Add a counter" in CONTRIBUTING.md.
+  Otherwise replicas diverge. See "Add a counter" in docs/internals/extending.md.
 - If it is in another file, later releases must still read the old form. See docs/internals/levels.md.
 - If it is only sent, you may append a field with a default, or add a member with a new number.
 - A new layout is harmless, and so is a new name for a class, a constant or a field of an array.
