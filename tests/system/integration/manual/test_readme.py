@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 import subprocess
@@ -22,9 +21,6 @@ TESTING = "\n".join(
 )
 
 
-COMMANDS = [line for block in blocks(README, "sh") for line in block.splitlines() if line.strip()]
-
-
 @pytest.mark.long
 @needs("make")
 @pytest.mark.parametrize("line", [line for block in blocks(TESTING, "") for line in block.splitlines()])
@@ -39,29 +35,15 @@ def test_commands_on_testing_page_exist(line: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def _typed(command: str) -> list[str]:
-    """Split a command into arguments, or wrap it in ``sh -c`` if it needs shell expansion."""
-    if command.startswith(".venv/bin/"):
-        return shlex.split(command.replace(".venv/bin", shlex.quote(str(BIN))), comments=True)
-    return ["sh", "-c", command]
+def test_readme_command_runs_program_under_lock(settings: dict[str, str]) -> None:
+    (command,) = blocks(README, "sh")
+    program, *arguments = shlex.split(command)
+    assert re.fullmatch(r"token \d+\n", run([str(BIN / program), *arguments], settings))
 
 
-def test_readme_commands_succeed(settings: dict[str, str]) -> None:
-    assert len(COMMANDS) >= 4
-    said = "".join(run(_typed(command), settings) for command in COMMANDS if not command.startswith("curl "))
-    assert len(re.findall(r"^token \d+$", said, re.MULTILINE)) == 1
-
-
-@needs("curl")
-def test_readme_curl_examples_acquire_and_show_lock(settings: dict[str, str]) -> None:
-    asked = [command for command in COMMANDS if command.startswith("curl ")]
-    answers = [json.loads(run(["sh", "-c", command.replace("invoices/7", "curl")], settings)) for command in asked]
-    assert (answers[0]["name"], answers[1]["holders"][0]["token"]) == ("curl", answers[0]["token"])
-
-
-def test_readme_program_prints_token(settings: dict[str, str]) -> None:
-    (program,) = blocks(README, "python")
-    assert re.fullmatch(r"token \d+\nstill held: True\n", run([sys.executable, "-c", program], settings))
+def test_readme_program_prints_shown_output(settings: dict[str, str]) -> None:
+    (program,), (shown,) = blocks(README, "python"), blocks(README, "text")
+    assert re.fullmatch(re.sub(r"\d+", r"\\d+", shown), run([sys.executable, "-c", program], settings))
 
 
 SAID = [
