@@ -1,4 +1,4 @@
-"""The curl examples in ``docs/guide/recipes-http.md`` print what their comments say."""
+"""The examples of recipes in ``docs/reference/http.md`` print what their comments say."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.optional import needs
+from tests.system.integration.examples import blocks
 
-PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "recipes-http.md").read_text()
-FUNCTIONS, *EXAMPLES = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "http.md").read_text()
+FUNCTIONS = blocks(PAGE, "sh")[0]
+EXAMPLES = blocks(PAGE.split("\n## Recipes\n")[1], "sh")
 
 
 def _case(example):
-    request = re.search(r"(?:post |/v1/)(\w+)", example)[1]
+    request = re.search(r"api '?(\w+)", example)[1]
     return pytest.param(example, id=request, marks=[pytest.mark.long] if "--max-time" in example else [])
 
 

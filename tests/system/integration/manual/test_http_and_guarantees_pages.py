@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -13,6 +14,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.optional import needs
+from tests.system.integration.examples import blocks, run
 
 pytestmark = pytest.mark.long
 
@@ -28,7 +30,8 @@ def environment() -> Iterator[dict[str, str]]:
 
 def programs(language: str, *pages: str) -> list[object]:
     """Return each example of the pages, preceded by the first code block, which has their shared definitions."""
-    text = "".join((DOCS / page).read_text() for page in pages)
+    # The recipes over HTTP are the last section of their page, and tests/system/contract/test_recipes_page.py runs them.
+    text = "".join((DOCS / page).read_text().partition("\n## Recipes\n")[0] for page in pages)
     shared, *examples = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
     return [pytest.param(shared + example, id=str(number)) for number, example in enumerate(examples, 1)]
 
@@ -41,6 +44,14 @@ def check_output(command: list[str], environment: dict[str, str]) -> None:
     assert ran.stderr == ""
     assert shown
     assert re.fullmatch(pattern, ran.stdout.strip()), ran.stdout
+
+
+@needs("curl")
+def test_first_curl_commands_acquire_and_show_lock(environment: dict[str, str]) -> None:
+    (commands,) = blocks((DOCS / "reference/http.md").read_text(), "shell")
+    grant, lock = map(json.loads, run(["sh", "-ec", commands], environment).splitlines())
+    (holder,) = lock["holders"]
+    assert (grant["name"], holder["token"], holder["why"]) == ("invoices/7", grant["token"], "free")
 
 
 @needs("curl")
