@@ -11,6 +11,7 @@ import os
 import posixpath
 import re
 import shutil
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import get_overloads
@@ -20,6 +21,10 @@ from sphinx.pycode import ModuleAnalyzer
 
 import holdfast
 from holdfast_common.protocol import errors, frames, process_info
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from docs.generate import commands
 
 project = html_title = "Holdfast"
 root_doc = "README"
@@ -75,6 +80,12 @@ def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += toctree(["0*"])
 
 
+def add_commands(app: Sphinx, page: str, source: list[str]) -> None:
+    """Append the help texts to the command reference."""
+    if page == "docs/reference/cli":
+        source[0] += "\n" + commands.render()
+
+
 def add_start_page(app: Sphinx, error: Exception | None) -> None:
     """Copy the first page to the name that web servers look for."""
     if error is None:
@@ -103,4 +114,5 @@ def setup(app: Sphinx) -> None:
     restore_modules()
     app.connect("autodoc-before-process-signature", show_real_signature)
     app.connect("source-read", add_navigation)
+    app.connect("source-read", add_commands)
     app.connect("build-finished", add_start_page)

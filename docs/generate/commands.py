@@ -1,11 +1,10 @@
-"""Writes the last section of ``docs/reference/cli.md`` from the help texts: ``python -m docs.generate.commands``."""
+"""Format the commands' help texts as Markdown, which ``docs/conf.py`` appends to ``docs/reference/cli.md``."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any
 
 import typer
@@ -13,8 +12,6 @@ import typer
 from holdfast_cli.program import program
 from holdfast_cli.separator import ServerCommand
 
-PAGE = Path(__file__).parents[1] / "reference" / "cli.md"
-MARKER = "<!-- The rest is generated from the help texts: python -m docs.generate.commands -->\n\n"
 SERVER_OPTIONS = "For the options, see `--help` and [Settings](settings.md)."
 AGENT = "holdfast agent"
 COMMON_USES_MIN = 3
@@ -73,13 +70,8 @@ def paragraphs(name: str, command: Any, common: list[tuple[str, str]]) -> Iterat
 
 
 def render() -> str:
-    """Return the page with the current commands after the marker."""
-    written, _ = PAGE.read_text().split(MARKER)
+    """Return a section for the common options, and one for each command."""
     commands = dict(visible_commands("holdfast", typer.main.get_command(program)))
     common = common_options(commands.values())
     described = (text for name, command in commands.items() for text in paragraphs(name, command, common))
-    return written + MARKER + "\n\n".join(["### Common options", table(common), *described]) + "\n"
-
-
-if __name__ == "__main__":
-    PAGE.write_text(render())
+    return "\n\n".join(["### Common options", table(common), *described]) + "\n"

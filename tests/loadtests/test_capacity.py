@@ -196,7 +196,6 @@ def test_published_predictions_are_those_of_the_present_model() -> None:
         "docs/operations/capacity.md",
         "docs/operations/deploy.md",
         "docs/operations/kubernetes.md",
-        "docs/reference/cli.md",
         "infra/helm/holdfast/values.yaml",
         "infra/helm/holdfast/templates/NOTES.txt",
     ],

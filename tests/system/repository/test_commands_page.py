@@ -1,9 +1,21 @@
-"""The reference of the commands matches their help texts."""
+"""The command reference of the website is generated from the help texts."""
 
 from __future__ import annotations
 
-from docs.generate.commands import PAGE, render
+import re
+
+from docs.generate.commands import render
 
 
-def test_commands_page_is_current() -> None:
-    assert PAGE.read_text() == render(), "run: python -m docs.generate.commands"
+def section(command: str) -> str:
+    return render().split(f"### `{command}`\n")[1].partition("\n### ")[0]
+
+
+def test_subcommand_lists_its_own_options_and_names_the_common_ones() -> None:
+    text = section("holdfast tenant apply FILE")
+    assert "| `--dry-run` |" in text
+    assert "Common options: `--json`." in text
+
+
+def test_init_gives_the_same_advice_on_groups_as_the_manual() -> None:
+    assert re.search("two (groups )?for every machine that you will ever run", section("holdfast init"))
