@@ -32,7 +32,7 @@ include_patterns = [
     "*.md",
     "docs/**",
     "infra/README.md",
-    "loadtests/README.md",
+    "loadtests/*.md",
     "tests/*/README.md",
     "clientsdk/languages/*/README.md",
 ]
@@ -52,32 +52,30 @@ napoleon_use_ivar = True
 os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"  # autodoc imports holdfast.locust.HoldfastUser.
 
 INDEX = Path(__file__).with_name("README.md")
-OUTSIDE_SIDEBAR = "---\norphan: true\n---\n"
-"""The front matter of a page that the sidebar need not list."""
+FOR_CONTRIBUTORS = ("CONTRIBUTING", "docs/internals/", "loadtests/", "tests/")
+"""Prefixes of the pages that are built so that links to them work, but that the sidebar and the search omit."""
 
 
 def toctree(pages: Iterable[str], caption: str = "") -> str:
     """Return a directive that adds ``pages`` to the sidebar."""
-    options = [":hidden:", ":glob:", *([f":caption: {caption}"] if caption else [])]
+    options = [":hidden:", *([f":caption: {caption}"] if caption else [])]
     return "\n".join(["", "```{toctree}", *options, "", *pages, "```", ""])
 
 
-def listed_pages(text: str, folder: str) -> list[str]:
-    """Return the pages to which ``text``, from a page in ``folder``, links without an anchor."""
-    return [posixpath.normpath(f"/{folder}/{link}") for link in re.findall(r"\]\(([^)#]+)\.(?:md|rst)\)", text)]
+def listed_pages(section: str) -> list[str]:
+    """Return the manual's pages to which a section of the index links without an anchor."""
+    pages = (posixpath.normpath(f"docs/{link}") for link in re.findall(r"\]\(([^)#]+)\.(?:md|rst)\)", section))
+    return [f"/{page}" for page in pages if not page.startswith(FOR_CONTRIBUTORS)]
 
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
-    """Add each section of the index to the sidebar. Sphinx then warns about any page that no index lists."""
+    """Add each section of the index to the sidebar. Sphinx then warns about a page of the manual that it lacks."""
     if page == root_doc:
         source[0] += toctree(["docs/README"])
         for section in INDEX.read_text().split("\n## ")[1:]:
-            source[0] += toctree(listed_pages(section, "docs"), section.partition("\n")[0])
-    elif page == "docs/internals/README":
-        table = source[0][source[0].index("\n|") :]
-        source[0] = OUTSIDE_SIDEBAR + source[0] + toctree(listed_pages(table, "docs/internals"))
-    elif page == "docs/internals/adr/README":
-        source[0] += toctree(["0*"])
+            source[0] += toctree(listed_pages(section), section.partition("\n")[0])
+    elif page.startswith(FOR_CONTRIBUTORS):
+        source[0] = "---\norphan: true\nno-search: true\n---\n" + source[0]
 
 
 def add_commands(app: Sphinx, page: str, source: list[str]) -> None:
