@@ -182,10 +182,12 @@ def test_example_config_in_docs_is_valid(file: Path) -> None:
 
 
 def test_docs_list_every_setting() -> None:
-    rows = []
+    variables = {}
     for server in SERVERS:
         for setting in settings_of(server):
-            rows.append(f"| `{setting.name}` | `{setting.variable_of(server)}` | {setting.help_of(server)} |")
+            variables.setdefault((setting.name, setting.help_of(server)), []).append(f"`{setting.variable_of(server)}`")
+    common_first = sorted(variables.items(), key=lambda item: len(item[1]) == 1)
+    rows = [f"| `{name}` | {', '.join(names)} | {text} |" for (name, text), names in common_first]
     written = [line for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     assert written == rows, "\n".join(["", *rows])
     names = [(server, setting.name) for setting in SETTINGS for server in setting.servers]
