@@ -8,7 +8,7 @@ machine affects both equally. The servers of the waiting build are stopped with 
 fast, so each round restarts all of them and counts as one sample.
 
 ``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry by enabling it on the second
-side only. docs/reference/benchmark-methods.md describes the method.
+side only. loadtests/METHODS.md describes the method.
 
 One small cost of telemetry is not included: a node's first export starts a thread, which makes its later system calls
 slightly slower in the C library.

@@ -1,4 +1,4 @@
-"""Find the layout that a load needs, with the model in docs/reference/benchmark-methods.md.
+"""Find the layout that a load needs, with the model in loadtests/METHODS.md.
 
 Run ``python -m loadtests.capacity --operations-per-s 5e4 1e6``. The costs are those of the benchmarks in
 ``loadtests/results.json``. ``--bench`` scales them to another machine. All results are extrapolated.

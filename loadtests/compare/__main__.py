@@ -4,7 +4,7 @@ Run ``make compare``, or for a short run ``python -m loadtests.compare --peers h
 --seconds 2 --repetitions 1``. The command prints tables, and ``--json`` saves every repetition. A service that is not
 installed is skipped with a message.
 
-Besides the peers in docs/reference/benchmark-methods.md, there are ``holdfast-resp`` (redis-py on the router's Redis
+Besides the peers in loadtests/METHODS.md, there are ``holdfast-resp`` (redis-py on the router's Redis
 port), ``redis-aof`` (Redis with ``appendfsync always``), and ``redlock-3`` and ``redlock`` (pottery on three or five
 servers). Ratios are taken within a repetition. If clients run in several processes, the best result counts. The column
 "vs servers only" compares Holdfast, including its clients, with what the other servers could do if their clients used

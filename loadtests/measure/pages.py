@@ -34,7 +34,7 @@ PAGES = [
     for page in (
         "README.md",
         "docs/reference/benchmarks.md",
-        "docs/reference/benchmark-methods.md",
+        "loadtests/METHODS.md",
         "docs/operations/capacity.md",
         "tests/chaos/README.md",
     )

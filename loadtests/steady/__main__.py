@@ -1,6 +1,6 @@
 """Measure each role's CPU time per operation while calls arrive at random times and many locks are held.
 
-Run ``python -m loadtests.steady``. docs/reference/benchmark-methods.md describes the method. The exit code is 1 if a
+Run ``python -m loadtests.steady``. loadtests/METHODS.md describes the method. The exit code is 1 if a
 cluster was overloaded, because an overloaded group has larger and cheaper entries.
 """
 

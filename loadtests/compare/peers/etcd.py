@@ -33,7 +33,7 @@ class Etcd(Peer):
 
     @classmethod
     def missing(cls) -> str:
-        advice = "servers missing: apt install etcd-server (docs/reference/benchmark-methods.md has a newer version)"
+        advice = "servers missing: apt install etcd-server (loadtests/METHODS.md has a newer version)"
         return "" if shutil.which("etcd") else advice
 
     def start(self) -> None:
