@@ -1,6 +1,6 @@
 """Compare the servers' CPU time for automatic renewals with that for etcd's keepalive streams.
 
-Run ``python -m loadtests.keepalives``. docs/reference/benchmarks.md describes the load.
+Run ``python -m loadtests.keepalives``. loadtests/METHODS.md describes the load.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "--headline",
         type=float,
         metavar="SECONDS",
-        help="include all loads of the README's table, also on ZooKeeper and Redis, and measure each for this long",
+        help="include all main loads, also on ZooKeeper and Redis, and measure each for this long",
     )
     parser.add_argument("--repetitions", type=int, default=6, help="number of rounds")
     baselines = parser.add_mutually_exclusive_group()

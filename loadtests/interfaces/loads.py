@@ -91,7 +91,7 @@ HEADLINE = [
     for (callers, operation), interface in product(HEADLINE_COLUMNS.values(), HEADLINE_ROWS)
     if operation in interface.operations
 ]
-"""The loads of the README's table."""
+"""The main loads, which get longer samples. They include those of the README's table."""
 
 
 def loads_of(levels: Sequence[int], batch_levels: Sequence[int], holders: int) -> list[Load]:

@@ -5,13 +5,13 @@ A page has a block between ``<!-- results: NAME -->`` and ``<!-- end -->`` for t
 its blocks keep their text, which names the release and the machine that it came from.
 
 To add a benchmark, print its tables with ``harness.tables.show``, list it in `benchmarks`, and put an empty block into
-a page. A test fails if a block differs from what the file gives.
+loadtests/RESULTS.md. A test fails if a block differs from what the file gives.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from itertools import compress
 from pathlib import Path
 
@@ -26,6 +26,7 @@ from loadtests.harness.tables import Recorded, number_in
 from loadtests.interfaces.loads import HEADLINE_COLUMNS, HEADLINE_ROWS, HOLDFAST
 from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES
 
+from . import summaries
 from .benchmarks import BENCHMARKS
 from .results import ROOT, Results
 
@@ -34,6 +35,7 @@ PAGES = [
     for page in (
         "README.md",
         "docs/reference/benchmarks.md",
+        "loadtests/RESULTS.md",
         "loadtests/METHODS.md",
         "docs/operations/capacity.md",
         "tests/chaos/README.md",
@@ -52,6 +54,7 @@ OMITTED_COLUMNS = {
     "links": {"busy cores"},
     "memory": {"busy cores"},
     "nodes": {"mean node, µs"},  # This is a quotient of other columns.
+    "overload": {"clients"},  # The text says that they obey.
     "pools": {"busy cores", "by other programs"},  # These describe the machine, not the cluster.
     "restore": {"marks", "the last old holder has stopped"},  # These are inputs of checks, not costs.
     "steady": {"per sync", "clients", "rejected"},  # Only the capacity model and the checks need these.
@@ -64,18 +67,25 @@ SELECTED_ROWS = {
     "telemetry": ("figure", {"cycles/s", "CPU µs per cycle", "acquire p99 µs"}),
 }
 """A column, and its cells in the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
+NOTES = {
+    ("aging", "1002547c5c84"): "The router's live memory varied between rounds by more than its allowance, so "
+    "**this check cannot tell a slow leak in the router from noise**.",
+    ("interfaces", "a098878ffff0"): "The cluster had 15 groups.",
+    ("keepalives", "313aa5b0ceef"): "The cluster had 9 groups.",
+    ("overload", "f5999712338d"): "The cluster had 15 groups.",
+}
+"""Remarks that hold for only one result, by benchmark and commit. They leave the pages with that result."""
+COMMIT = re.compile(r"[0-9a-f]{8}")
+"""The label of a row that has measured another build for comparison. The pages show only the build of the run."""
 
 
 def setup_text(results: Results) -> str:
     setup, machine = results.setup, results.setup.machine
-    rows = [
-        ["processor", setup.processor],
-        ["memory", f"{machine.memory_gib:g} GiB"],
-        ["disk", "sync time not recorded" if setup.sync_ms is None else f"{setup.sync_ms:.2g} ms to append and sync"],
-        ["software", f"{machine.system}, Python {machine.python}"],
-    ]
-    table = Recorded("", 2, ["part", "description"], rows).markdown()
-    return f"{table}\n\nEach table names its commit, and its processor if that differs."
+    return (
+        f"The machine has {setup.processor} and {machine.memory_gib:g} GiB of memory, and runs {machine.system} and "
+        f"Python {machine.python}.\nEach table names its commit, the time of a disk sync if that was recorded, and its "
+        "processor if that differs."
+    )
 
 
 def rounded(cell: str) -> str:
@@ -136,9 +146,52 @@ def answers_text(results: Results) -> str:
     )
 
 
-def caption(results: Results, name: str, subject: str) -> str:
-    failed = " **This run failed one of the benchmark's checks.**" if results.benchmarks[name].exit_code else ""
-    return f"*{subject}. {results.label(name)}*{failed}"
+def caption(results: Results, name: str, subject: str = "") -> str:
+    setup = results.setup_of(name)
+    syncs = "" if setup.sync_ms is None else f", with disk syncs of {setup.sync_ms:.2g} ms"
+    parts = (
+        f"*{subject or f'Benchmark `{name}`'}{syncs}. {results.label(name)}*",
+        "**This run failed one of the benchmark's checks.**" if results.benchmarks[name].exit_code else "",
+        NOTES.get((name, setup.commit)),
+    )
+    return " ".join(filter(None, parts))
+
+
+def summary(
+    name: str, title: str, table_of: Callable[[Sequence[Recorded]], Recorded]
+) -> tuple[Collection[str], Callable[[Results], str]]:
+    """Return a block with one table, made from the benchmark's tables whose titles start with ``title``."""
+
+    def text(results: Results) -> str:
+        table = table_of(
+            [excerpt(name, each) for each in results.benchmarks[name].tables if each.title.startswith(title)]
+        )
+        return f"**{table.title}**\n\n{table.markdown()}\n\n{caption(results, name)}"
+
+    return [name], text
+
+
+def overload_text(results: Results) -> str:
+    goals = summaries.overload_goals(results.benchmarks["overload"].table("Overload"))
+    return f"{tables_text(results, 'overload')}\n\n{goals}"
+
+
+def features_text(results: Results) -> str:
+    """Return the whole section, so that the page has no heading without a result."""
+    introduction = (
+        "Each feature is compared with a simpler one, or with a smaller input ([method](METHODS.md#features))."
+    )
+    return f"## Features\n\n{introduction}\n\n{tables_text(results, 'features')}"
+
+
+def failures_text(results: Results) -> str:
+    """Return the benchmarks that have failed a check, including those whose tables are on other pages."""
+    lines = []
+    for name, result in results.benchmarks.items():
+        if result.exit_code:
+            checks = [row[1] for table in result.tables for row in table.rows if row[0] == "FAIL"]
+            lines.append(f"**The benchmark `{name}` failed a check**" + (f" ({'; '.join(checks)})." if checks else "."))
+    return "\n".join(lines) or "No benchmark has failed one of its checks."
 
 
 def prices_text(results: Results) -> str:
@@ -164,6 +217,12 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
+    "failures": ((), failures_text),
+    "costs": summary("interfaces", "Cost of a", summaries.costs),
+    "pauses": summary("compare", "Leader failure", summaries.pauses),
+    "restart-times": summary("restart", "Worst restart", summaries.restart_times),
+    "overload": (["overload"], overload_text),
+    "features": (["features"], features_text),
     "speed": (["interfaces"], speed_text),
     "answers": (["compare", "bench", *PLANNER_NEEDS], answers_text),
     "growth": planned(capacity.growth_table),
@@ -174,7 +233,7 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "alternatives": planned(capacity.alternative_table),
     "prices": ([STEADY, REQUESTS], prices_text),
 }
-"""The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
+"""The blocks that are more than a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
 
 
 def merged(table: Recorded, label: str) -> Recorded:
@@ -196,7 +255,7 @@ def excerpt(name: str, table: Recorded) -> Recorded:
     if table.title == FLOODS_TITLE:
         table = merged(table, "interface")
     shown = [column not in OMITTED_COLUMNS.get(name, ()) for column in table.columns]
-    rows = table.rows
+    rows = [row for row in table.rows if not COMMIT.fullmatch(row[0])]
     if name in SELECTED_ROWS:
         column, cells = SELECTED_ROWS[name]
         rows = [row for row in rows if row[table.columns.index(column)] in cells]
@@ -205,11 +264,11 @@ def excerpt(name: str, table: Recorded) -> Recorded:
     )
 
 
-def tables_text(results: Results, name: str, titles: str | None) -> str:
+def tables_text(results: Results, name: str, titles: str | None = None) -> str:
     result = results.benchmarks[name]
     tables = [result.table(title) for title in titles.split("; ")] if titles else result.tables
     parts = [f"**{table.title}**\n\n{excerpt(name, table).markdown()}" for table in tables]
-    return "\n\n".join([*parts, caption(results, name, f"Benchmark `{name}`")])
+    return "\n\n".join([*parts, caption(results, name)])
 
 
 def page_with(page: str, results: Results) -> str:

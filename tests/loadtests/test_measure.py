@@ -14,7 +14,7 @@ from loadtests.harness.workers import RunFailed
 from loadtests.interfaces.loads import CYCLE, HEADLINE, READ
 from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES, Series, cost_table
 from loadtests.interfaces.turns import Sample
-from loadtests.measure import pages, runner
+from loadtests.measure import pages, runner, summaries
 from loadtests.measure.benchmarks import BENCHMARKS, Benchmark
 from loadtests.measure.results import Result, Results, Setup, source_digest
 
@@ -94,6 +94,32 @@ def test_commands_are_those_that_ran_and_include_benchmarks_without_a_result() -
 def test_page_says_that_a_run_has_failed_a_check() -> None:
     results = Results(SETUP, {"rows": Result("command", 1, [RATES])})
     assert "failed one of" in pages.page_with("<!-- results: rows -->\n<!-- end -->", results)
+
+
+def test_failed_checks_are_listed_whichever_page_has_their_tables() -> None:
+    checks = Recorded("Checks", 2, ["result", "check"], [["ok", "no errors"], ["FAIL", "memory rose"]])
+    results = Results(SETUP, {"aging": Result("", 1, [checks]), "rows": Result("", 0, [RATES])})
+    assert pages.failures_text(results) == "**The benchmark `aging` failed a check** (memory rose)."
+
+
+def test_each_goal_of_an_overload_names_the_runs_that_miss_it() -> None:
+    rows = [["HTTP", "2", "0.70", "999", "5.0"], ["gRPC", "5", "0.69", "999", "inf"]]
+    table = Recorded("Overload", 1, ["interface", "load / peak", *summaries.OVERLOAD_GOALS], rows)
+    missed = "**It is missed by gRPC at 5 times the peak.**"
+    verdicts = [line.partition(". ")[2] for line in summaries.overload_goals(table).splitlines()]
+    assert verdicts == [missed, "All runs meet it.", missed]
+
+
+def test_section_on_features_appears_with_its_first_result() -> None:
+    page = "<!-- results: features -->\n<!-- end -->"
+    assert pages.page_with(page, Results(SETUP)) == page
+    assert "## Features" in pages.page_with(page, Results(SETUP, {"features": Result("", 0, [COSTS])}))
+
+
+def test_note_is_shown_only_with_the_result_of_its_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(pages.NOTES, ("rows", SETUP.commit), "A note.")
+    for setup in (SETUP, replace(SETUP, commit="later")):
+        assert ("A note." in pages.caption(Results(setup, {"rows": Result("", 0, [])}), "rows")) == (setup is SETUP)
 
 
 @pytest.mark.parametrize("block", ["unknown", "rows: Latency"])
