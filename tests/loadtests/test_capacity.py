@@ -288,9 +288,11 @@ def test_commands_on_the_capacity_page_run_and_mark_their_results(capsys: pytest
     assert capsys.readouterr().out.count("Extrapolated.") == len(lines) > 0
 
 
-@pytest.mark.parametrize("name", ["growth", "million"])
-def test_each_command_below_a_table_prints_its_row(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    page = (ROOT / "docs/operations/capacity.md").read_text()
+@pytest.mark.parametrize(
+    ("name", "file"), [("growth", "docs/operations/capacity.md"), ("million", "loadtests/RESULTS.md")]
+)
+def test_each_command_below_a_table_prints_its_row(name: str, file: str, capsys: pytest.CaptureFixture[str]) -> None:
+    page = (ROOT / file).read_text()
     [block] = (each[0] for each in pages.BLOCK.finditer(page) if each["name"] == name)
     _, *rows = re.findall(r"(?m)^\| .*", block)
     for row, line in zip(rows, re.findall(r"loadtests\.capacity (.*)", block), strict=True):
