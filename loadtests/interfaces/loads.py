@@ -81,14 +81,9 @@ FURTHER_PEERS = (
     Interface(REDIS, "in memory", "redis", operations=(CYCLE,)),
 )
 HEADLINE_ROWS = (SDK, RESP, HTTP, GRPC, TWO_GROUPS, FIFTEEN_GROUPS, REFERENCES[False], *FURTHER_PEERS)
-HEADLINE_COLUMNS = {
-    "cycles/s, 1 caller": (1, CYCLE),
-    "cycles/s, 64 callers": (64, CYCLE),
-    "reads/s, 64 callers": (64, READ),
-}
 HEADLINE = [
     Load(interface, callers, operation)
-    for (callers, operation), interface in product(HEADLINE_COLUMNS.values(), HEADLINE_ROWS)
+    for (callers, operation), interface in product([(1, CYCLE), (64, CYCLE), (64, READ)], HEADLINE_ROWS)
     if operation in interface.operations
 ]
 """The main loads, which get longer samples. They include those of the README's table."""

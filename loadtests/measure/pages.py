@@ -17,13 +17,12 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast_cli.output import pluralize
 from loadtests.capacity import tables as capacity
 from loadtests.capacity.fitting import CHECK, PLANNER_NEEDS, REQUESTS, STEADY
 from loadtests.capacity.layouts import Planner
 from loadtests.floods.results import TITLE as FLOODS_TITLE
 from loadtests.harness.tables import Recorded, number_in
-from loadtests.interfaces.loads import HEADLINE_COLUMNS, HEADLINE_ROWS, HOLDFAST
+from loadtests.interfaces.loads import ETCD
 from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES
 
 from . import summaries
@@ -88,62 +87,13 @@ def setup_text(results: Results) -> str:
     )
 
 
-def rounded(cell: str) -> str:
-    """Round each integer in the cell to two significant digits, and shorten its range."""
-
-    def two_digits(number: re.Match[str]) -> str:
-        digits = number[0].replace(",", "")
-        return f"{round(int(digits), 2 - len(digits)):,}"
-
-    return re.sub(r"[\d,]+", two_digits, cell).replace(" to ", "\N{EN DASH}")
-
-
 def speed_text(results: Results) -> str:
-    """Return the README's table, which repeats the headline rates of the benchmark ``interfaces``."""
+    """Return the README's table, which repeats three rows of the benchmark ``interfaces``."""
     result = results.benchmarks["interfaces"]
     conditions = {row[0]: row[1] for row in result.table(CONDITIONS_TITLE).rows}
-    columns = []
-    for callers, operation in HEADLINE_COLUMNS.values():
-        table = result.table(f"Cost of a {operation}")
-        columns.append({(service, title): rate for service, title, at, rate, *_ in table.rows if at == str(callers)})
-    rows = []
-    for service, title in ((each.service, each.title) for each in HEADLINE_ROWS if each.service in conditions):
-        if (service, title) not in columns[0]:
-            continue  # The run is older than this row.
-        name = service if service == HOLDFAST else f"{service} {conditions[service]}"
-        rows.append([f"{name}, {title}", *(rounded(rates.get((service, title), "")) for rates in columns)])
-    shown = Recorded("", 1, ["service", *HEADLINE_COLUMNS], rows).markdown()
-    return f"{shown}\n\n{caption(results, 'interfaces', f'Medians of {conditions[HEADLINE_SAMPLES]}')}"
-
-
-def answers_text(results: Results) -> str:
-    """Return the README's figures of a failover, the Python SDK and a million operations."""
-    failures, cycles = (
-        results.benchmarks["compare"].table("Leader failure"),
-        results.benchmarks["bench"].table("Cycles"),
-    )
-    gaps_ms = zip(failures.rows, failures.numbers("to one client: median ms"), strict=True)
-    gaps = {(service.partition(",")[0], fault): f"{ms / 1000:.2g} s" for (service, _, fault, *_), ms in gaps_ms}
-    rates = {row[0]: rounded(row[cycles.columns.index("cycles/s")]) for row in cycles.rows}
-    planner = capacity.planner_of(results)._replace(plan=capacity.ONE_POOL)
-    layout, clusters = planner.smallest(capacity.MILLION)
-    batched, batched_clusters = planner._replace(plan=capacity.POOLS, clients=capacity.AGENTS).smallest(
-        capacity.MILLION
-    )
-    highest, at_once = max(capacity.steady_loads(results))
-    return (
-        f"- **A failover** takes {gaps[HOLDFAST, 'kill -9']} if the leader's process dies, and "
-        f"{gaps[HOLDFAST, 'SIGSTOP']} if it falls silent. "
-        f"etcd takes {gaps['etcd', 'kill -9']} and {gaps['etcd', 'SIGSTOP']}.\n"
-        f"- **The Python SDK**, in a run that is not comparable, did {rates['1']} cycles/s with one task, "
-        f"and {rates['64']} with 64 tasks that share a connection.\n"
-        f"- **The capacity model** was fitted to loads of up to {highest:,} operations a second on two cores, "
-        f"in calls of {at_once} to one group, in turns of {capacity.turn_s(results):g} s.\n"
-        "  [Extrapolated](docs/operations/capacity.md#a-million-operations-a-second) from such turns, a million a "
-        f"second take {clusters * layout.machines} machines with {planner.plan.cores} cores "
-        f"in {pluralize(clusters, 'cluster')},\n"
-        f"  or {batched_clusters * batched.machines} machines with agents and many tenants."
-    )
+    table = summaries.headline(summaries.costs(result.tables), conditions[ETCD])
+    subject = f"Medians of {conditions[HEADLINE_SAMPLES]}"
+    return f"{table.markdown()}\n\n{caption(results, 'interfaces', subject)}"
 
 
 def caption(results: Results, name: str, subject: str = "") -> str:
@@ -224,7 +174,6 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "overload": (["overload"], overload_text),
     "features": (["features"], features_text),
     "speed": (["interfaces"], speed_text),
-    "answers": (["compare", "bench", *PLANNER_NEEDS], answers_text),
     "growth": planned(capacity.growth_table),
     "group-counts": planned(capacity.group_table),
     "evidence": ([STEADY, CHECK], capacity.evidence_text),

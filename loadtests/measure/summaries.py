@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from loadtests.harness.tables import Recorded, number_in
-from loadtests.interfaces.loads import CYCLE, HOLDFAST, READ
+from loadtests.interfaces.loads import CYCLE, HOLDFAST, HTTP, READ, REFERENCES, SDK
 
 COST_COLUMNS = {
     "cycles/s, 1 caller": (CYCLE, "1", "cycles/s"),
@@ -23,10 +23,6 @@ OVERLOAD_GOALS: dict[str, tuple[str, Callable[[float], bool]]] = {
 }
 
 
-def median(cell: str) -> str:
-    return cell.partition(" (")[0]
-
-
 def costs(tables: Sequence[Recorded]) -> Recorded:
     """Return one row for each interface. Only the ratios, which are taken within a round, keep their ranges."""
     rows: dict[tuple[str, str], dict[str, str]] = {}
@@ -35,10 +31,33 @@ def costs(tables: Sequence[Recorded]) -> Recorded:
         for row in table.rows:
             if row[table.columns.index("callers")] == callers:
                 cell = row[table.columns.index(column)]
-                rows.setdefault((row[0], row[1]), {})[heading] = cell if column == "vs etcd" else median(cell)
+                rows.setdefault((row[0], row[1]), {})[heading] = (
+                    cell if column == "vs etcd" else cell.partition(" (")[0]
+                )
     order = sorted(rows, key=lambda key: (key[0] != HOLDFAST, key[0].lower()))
     cells = [[*key, *(rows[key].get(heading, "") for heading in COST_COLUMNS)] for key in order]
     return Recorded("Cycles and reads by interface", 2, ["service", "interface", *COST_COLUMNS], cells)
+
+
+def headline(table: Recorded, etcd_version: str) -> Recorded:
+    """Return three rows of :func:`costs`, without ranges, and with two significant digits."""
+    names = {
+        SDK: "Holdfast, the SDK's protocol",
+        HTTP: "Holdfast, HTTP",
+        REFERENCES[False]: f"etcd {etcd_version}, gRPC",
+    }
+    cells = {(service, title): rest for service, title, *rest in table.rows}
+    rows = [[name, *map(_rounded, cells[each.service, each.title])] for each, name in names.items()]
+    columns = [heading.replace("CPU vs etcd", "server CPU time vs etcd") for heading in COST_COLUMNS]
+    return Recorded("", 1, ["service", *columns], rows)
+
+
+def _rounded(cell: str) -> str:
+    """Format a rate or a ratio. A load whose samples have all failed has an empty cell."""
+    if not cell:
+        return ""
+    value = float(f"{number_in(cell):.2g}")
+    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
 
 
 def pauses(tables: Sequence[Recorded]) -> Recorded:

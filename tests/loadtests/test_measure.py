@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from holdfast_cli.bench.report import Machine
 from loadtests.harness.tables import RECORD_VARIABLE, Recorded, facts, show
 from loadtests.harness.workers import RunFailed
-from loadtests.interfaces.loads import CYCLE, HEADLINE, READ
+from loadtests.interfaces.loads import CYCLE, ETCD, HEADLINE, READ
 from loadtests.interfaces.tables import CONDITIONS_TITLE, HEADLINE_SAMPLES, Series, cost_table
 from loadtests.interfaces.turns import Sample
 from loadtests.measure import pages, runner, summaries
@@ -53,15 +53,21 @@ def test_block_shows_only_the_selected_rows_and_columns() -> None:
     assert "\n\n| figure | new / old |\n|---|---:|\n| cycles/s | 0.98 |\n\n" in page
 
 
-def test_speed_table_has_two_digits_the_ranges_and_the_versions_of_the_peers() -> None:
-    samples = {number: Sample(rate, 1, 1, 1, 1, None) for number, rate in enumerate((994, 3533, 25798))}
-    series = [Series(load, samples if load.callers > 1 else {}) for load in HEADLINE]
-    conditions = {"Holdfast": "compiled", "Redis": "7.0.15", HEADLINE_SAMPLES: "3 samples of 10 s"}
+def test_speed_table_has_three_rows_with_two_digits_and_the_cpu_time_against_etcd() -> None:
+    def samples(service: str) -> dict[int, Sample]:
+        sample = Sample(1, 1, 1, 1, 1, None)
+        servers_us = 400 if service == ETCD else 220
+        return {at: replace(sample, per_s=rate, servers_us=servers_us) for at, rate in enumerate((994, 3533, 25798))}
+
+    series = [Series(load, samples(load.interface.service) if load.callers > 1 else {}) for load in HEADLINE]
+    conditions = {"Holdfast": "compiled", ETCD: "3.5.30", HEADLINE_SAMPLES: "3 samples of 10 s"}
     tables = [cost_table(series, CYCLE), cost_table(series, READ), facts(CONDITIONS_TITLE, conditions)]
     text = pages.speed_text(Results(SETUP, {"interfaces": Result("", 1, [*map(Recorded.of, tables)])}))
-    rate = "3,500 (990\N{EN DASH}26,000)"
-    assert f"| Holdfast, HTTP |  | {rate} | {rate} |" in text
-    assert f"| Redis 7.0.15, in memory |  | {rate} |  |" in text
+    assert text.partition("\n\n")[0].splitlines()[2:] == [
+        "| Holdfast, the SDK's protocol |  | 3,500 | 3,500 | 0.55 | 0.55 |",
+        "| Holdfast, HTTP |  | 3,500 | 3,500 | 0.55 | 0.55 |",
+        "| etcd 3.5.30, gRPC |  | 3,500 | 3,500 | 1.0 | 1.0 |",
+    ]
     assert "*Medians of 3 samples of 10 s. Release 1.0" in text
     assert "failed one of" in text
 
