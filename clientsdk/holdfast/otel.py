@@ -1,4 +1,4 @@
-"""Reports the SDK's spans and metrics to the application's OpenTelemetry providers (see ``docs/guide/sdk.md``).
+"""Reports the SDK's spans and metrics to the application's OpenTelemetry providers (``docs/reference/sdk.md``).
 
 A span or a histogram record costs several times as much CPU as the SDK spends on the operation itself. To keep the
 overhead low, the SDK creates no span below an unsampled parent, keeps its counters as plain numbers that the provider

@@ -50,15 +50,15 @@ SAID = [
     r"token \d+ remaining 30\nheld True \S+\ntried True\n",
     r"lost STOLEN maintenance\n",
     r"token \d+\n",
-    r"renewed for (5\d|60) seconds\na released lock cannot be renewed\n",
-    r"\{'token': \d+\}\n",
-    r"\{'token': \d+\}\n",
     r"shipping 7 with token \d+\n",
-    r"reindexing with token \d+\nediting with token \d+\n",
+    r"\{'token': \d+\}\n",
+    r"\{'token': \d+\}\n",
     r"held 100\n",
     r"holder b'ada'\ncheck True\nnames \['reports/1'\]\n",
-    r"paused False\n",
+    r"renewed for (5\d|60) seconds\na released lock cannot be renewed\n",
+    r"reindexing with token \d+\nediting with token \d+\n",
     r"held True 0\n",
+    r"paused False\n",
     r"holdfast acquire\nholdfast release\ncheckout\n",
 ]
 
@@ -71,6 +71,6 @@ def test_sdk_guide_programs_print_expected_output(settings: dict[str, str], numb
     assert re.fullmatch(said, run([sys.executable, "-c", programs[number]], settings))
 
 
-def test_sdk_guide_shows_expected_output_of_lock_id_example() -> None:
-    (shown,) = outputs("docs/guide/sdk.md", "Renew and release by LockID")
+def test_sdk_reference_shows_expected_output_of_lock_id_example() -> None:
+    (shown,) = outputs("docs/reference/sdk.md", "Renew and release by LockID")
     assert any(re.fullmatch(said, shown) for said in SAID)

@@ -1,4 +1,4 @@
-"""The interactive examples in the references of the SDK and of grant ownership print what the pages show."""
+"""The interactive examples in the SDK's reference print what the page shows."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from tests.system.integration.examples import ROOT, blocks
 pytestmark = pytest.mark.suite("test")
 
 
-@pytest.mark.parametrize("page", ["sdk.md", "ownership.md"])
-def test_reference_examples_print_shown_output(settings: dict[str, str], tmp_path: Path, page: str) -> None:
-    examples = blocks((ROOT / "docs" / "reference" / page).read_text(), "pycon")
+def test_reference_examples_print_shown_output(settings: dict[str, str], tmp_path: Path) -> None:
+    examples = blocks((ROOT / "docs" / "reference" / "sdk.md").read_text(), "pycon")
     assert examples
     script = tmp_path / "examples.txt"
     script.write_text("\n".join(examples))
