@@ -30,7 +30,7 @@ def environment() -> Iterator[dict[str, str]]:
 
 def programs(language: str, *pages: str) -> list[object]:
     """Return each example of the pages, preceded by the first code block, which has their shared definitions."""
-    # The recipes over HTTP are the last section of their page, and tests/system/contract/test_recipes_page.py runs them.
+    # The recipes over HTTP are the last section of their page. The contract tests run them.
     text = "".join((DOCS / page).read_text().partition("\n## Recipes\n")[0] for page in pages)
     shared, *examples = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
     return [pytest.param(shared + example, id=str(number)) for number, example in enumerate(examples, 1)]
