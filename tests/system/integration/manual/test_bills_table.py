@@ -1,4 +1,4 @@
-"""The table of bills in docs/operations/tenants.md matches the usage that a cluster of 15 groups reports."""
+"""The table of bills in docs/reference/tenants.md matches the usage that a cluster of 15 groups reports."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def read_prices() -> dict[str, tuple[int, ...]]:
         terms = (term.partition(" per group") for term in cell.split(" + "))
         return sum(int(count) * (GROUPS if per_group else 1) for count, per_group, _ in terms)
 
-    page = (ROOT / "docs/operations/tenants.md").read_text()
+    page = (ROOT / "docs/reference/tenants.md").read_text()
     lines = page.partition("| call | writes | reads |\n")[2].partition("\n\n")[0].splitlines()[1:]
     rows = (line.strip("| ").split(" | ") for line in lines)
     return {call: tuple(map(operations, cells)) for call, *cells in rows}
