@@ -306,7 +306,11 @@ def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) 
             files.write("/srv/total", str(total + 1), lock.token)
 
     Entering the block records the token, so older tokens are rejected from then on, even after the block. A nested
-    block for the same path does not wait. A forked child does not inherit the guard.
+    block for the same path does not wait. A child process does not inherit the guard and cannot release it, and
+    waits for it like any other process. Waiting blocks neither gevent nor, with ``async with``, the event loop.
+
+    Threads and tasks may share a guard object. One that inherits a block's context, as with ``asyncio.to_thread``,
+    counts as nested in that block. Within one thread or task, end the blocks of a guard object in reverse order.
 
     Args:
         path: The file or directory to guard.
@@ -328,6 +332,14 @@ def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAI
     """Create guards that store the tokens of arbitrary resources in a directory, for :mod:`holdfast.fencing.web`::
 
         app = FencedWSGI(app, files.guards_in("/var/lib/shop/fences"), resource=order_of)
+
+    Responses are not buffered. Background tasks run inside the guard, and delay neither the response nor other requests
+    with the same token. A request with a newer token waits for them, but not for an endless stream or for a client that
+    has stopped reading: the older response is aborted within about a second, or at its next chunk.
+
+    WSGI ``close()`` callbacks count as background tasks. If a response is larger than 64 KiB, they run before it ends.
+    If the server does not close a finished response, the middleware closes it from another thread when a newer token
+    arrives or after 10 seconds.
 
     Args:
         directory: The directory for the token files, which is created if necessary.

@@ -1,4 +1,4 @@
-"""The examples in docs/guide/fencing.md run as written, against a local cluster and real stores."""
+"""The examples of the fencing guide and reference run as written, against a local cluster and real stores."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from tests.support.redis_server import RedisServer, needs_redis
 from tests.system.integration.examples import BIN, ROOT, blocks, run
 
 FENCING = (ROOT / "docs" / "guide" / "fencing.md").read_text()
+REFERENCE = (ROOT / "docs" / "reference" / "fencing.md").read_text()
 
 
 def python(section: str) -> str:
@@ -129,7 +130,7 @@ def test_paused_holder_corrupts_rows_only_if_holders_do_not_claim_them_first(sto
 
 
 def test_multi_row_sql_example_rejects_stale_token(store: sqlite3.Connection) -> None:
-    claim, still_mine = blocks(FENCING, "sql")[-2:]
+    claim, still_mine = blocks(REFERENCE, "sql")
     for statement, token, rows in [
         *((claim, 1, 1), (still_mine, 1, 1)),
         *((claim, 2, 1), (still_mine, 1, 0), (claim, 1, 0), (still_mine, 2, 1)),
