@@ -1,4 +1,4 @@
-"""Keeps the clients of a test away from real clusters (``docs/reference/test-kit.md``).
+"""Keeps the clients of a test away from real clusters (``docs/guide/test-kit.md``).
 
 The test kit decides which clusters are allowed. The rule is enforced here because a test's child processes do not
 import the kit. They read the rule from an environment variable.

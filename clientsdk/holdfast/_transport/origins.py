@@ -1,4 +1,4 @@
-"""Records how each client was created, so that the test kit can redirect it (``docs/reference/test-kit.md``)."""
+"""Records how each client was created, so that the test kit can redirect it (``docs/guide/test-kit.md``)."""
 
 from __future__ import annotations
 

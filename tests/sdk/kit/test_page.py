@@ -1,4 +1,4 @@
-"""Runs the examples of the test kit's guide and reference in a standalone user project."""
+"""Runs the examples of the test kit's guide in a standalone user project."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from holdfast_common.protocol.installation import install_command
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGES = (DOCS / "guide" / "test-kit.md").read_text() + (DOCS / "reference" / "test-kit.md").read_text()
+PAGE = (DOCS / "guide" / "test-kit.md").read_text()
 
 TENANTS = """
 import os
@@ -61,7 +61,7 @@ def python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.long
 def test_documented_examples_pass_and_leave_no_process(tmp_path: Path, workers: int) -> None:
-    for program in re.findall(r"^```python\n(.*?)^```", PAGES, re.MULTILINE | re.DOTALL):
+    for program in re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL):
         (tmp_path / program.splitlines()[0].removeprefix("# ")).write_text(program)
     (tmp_path / "test_tenants.py").write_text(TENANTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings=error\nasyncio_default_fixture_loop_scope=function")
