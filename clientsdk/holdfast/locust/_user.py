@@ -43,7 +43,25 @@ class HoldfastUser(Operations, User):
 
     Each operation appears in Locust's statistics. One that is not carried out raises :class:`RequestFailed`, which ends
     the current task unless the task catches it. The user connects at its first operation. When it stops, its locks are
-    released and its sessions end.
+    released and its sessions end. Locust waits up to 30 s for that before it exits. Times are in seconds.
+
+    **Retries of the SDK.** A retry after an exceeded quota is counted without a response time. The call itself is
+    counted once, with a time that includes all retries. A lost connection counts as a failure only if an operation
+    fails, or if the run ends before the SDK has reconnected.
+
+    **Several HTTP URLs.** Each user starts with the first, and stays with a router while it works. After a failed
+    connection, a proxy's own status of 500 or above, or no response within the wait plus 2 s, it repeats the operation
+    at the next router, and counts one operation with the whole time. A router's own error is counted at once, and after
+    a status of 500 or above the next operation goes to the next router. With any number of URLs, an acquire retries a
+    proxy's own status of 500 or above until its wait is over.
+
+    **TLS.** The schemes that end in ``s`` use TLS, and the check of the server's certificate cannot be turned off.
+    ``HOLDFAST_LOCUST_CERT`` and ``HOLDFAST_LOCUST_CERT_KEY`` override the client certificate. For a gRPC address
+    without a scheme, the first of ``--host``, ``HOLDFAST_HTTP_URL`` and ``HOLDFAST_URL`` that is set decides whether it
+    uses TLS. If none is set, it uses TLS, except for a loopback address with no CA or certificate configured.
+
+    **Keys.** Credentials in an address are removed and ignored. Locust's web page cannot change the host or the
+    protocol, because a visitor could otherwise have the users send the key to another server.
 
     Args:
         environment: Locust's environment. Locust creates the users itself.
