@@ -197,7 +197,7 @@ class Deadlock(Rejected):
     """The caller was part of a deadlock, and its acquire was cancelled to end it.
 
     This is raised only with ``on_deadlock="raise"``. The caller still holds its other locks, and must release them
-    before it tries again.
+    before it tries again. If logging is not configured, the deadlock's warning is then not printed to standard error.
 
     These rules decide which waits form a deadlock, also for the warning:
 
