@@ -215,6 +215,18 @@ class Deadlock(Rejected):
     - The program holds the lock outside a ``with`` block and has read its ``id``, with which another process can
       release it.
 
+    These cycles are not detected:
+
+    - Cycles through a lock with ``renew=False``, which expires by itself.
+    - Cycles through anything but a Holdfast lock, such as a mutex, a queue, ``Thread.join()`` or ``claim_any``.
+    - Cycles through a caller that uses HTTP, gRPC, the Redis protocol or the agent's own protocol.
+    - Cycles through a child process, unless it runs under ``holdfast lock`` on Linux or macOS and has inherited the
+      environment. ``sudo``, ``env -i`` and containers hide the enclosing command. The shell client does not set the
+      variable for this, ``HOLDFAST_TEST_ANCESTRY``.
+    - Cycles in which a tree lock is blocked only by a waiter for another name.
+    - A loop that calls ``acquire()`` twice for one name, through different lock objects, and never releases it.
+    - Cycles that exceed the limits on reports of waits, and cycles in the test kit's simulation.
+
     Attributes:
         name: The name of the lock that the caller waited for.
         names: The names of the locks that the tasks or threads of the cycle waited for.

@@ -6,6 +6,15 @@
         files.write("/srv/report.json", data, lock.token)
 
 The newest token of ``report.json`` is stored next to it in ``.report.json.fence``, which must never be deleted.
+
+Callers with the same token take turns, however long each needs, unless you pass ``wait``.
+
+- **Permissions.** A write preserves the file's mode, group, ACL and extended attributes. The owner is preserved too if
+  the writer is allowed to set it, for example as root. A writer that is not in the file's group cannot preserve the
+  group, and gets a warning.
+- **Several users.** A writer needs write permission on the directory. The guard file is writable by all users who may
+  write or replace the file. If the guard file's permissions are too restrictive, they are corrected the next time its
+  owner uses it.
 """
 
 from __future__ import annotations

@@ -10,6 +10,15 @@
 
 redis-py resends a request when its response is lost. To run the commands only once, the script stores a receipt with
 the replies of each call that writes, and responds to a repeated request from that receipt.
+
+A receipt is kept for 10 minutes. If the replies exceed 16 KiB, the repeated request raises ``OutcomeUnknown``. Each
+process uses one receipt per resource, or several if its calls run concurrently.
+
+- Counters and bit fields are exact up to 64 bits. Lua may round other integers of 2^53 or more. For such a reply,
+  ``execute`` raises ``OutcomeUnknown`` after the commands have run, or raises ``InvalidArgument`` if all of the
+  commands only read data.
+- A command can have at most 7,000 arguments, including its name, so split longer commands. Pass ``execute`` a Redis
+  client, not a pipeline.
 """
 
 from __future__ import annotations

@@ -7,8 +7,13 @@
         s3.write(store, "bucket", "report.json", data, lock.token)
     data = s3.read(store, "bucket", "report.json")
 
-The store must support ``If-Match`` and ``If-None-Match`` in PutObject. In asyncio code, write ``await
-asyncio.to_thread(s3.write, store, …)``.
+The store must support ``If-Match`` and ``If-None-Match`` in PutObject.
+
+- Ceph versions that reject quoted ETags are supported, but need two extra requests per change.
+- aiobotocore clients are not supported. In asyncio code, write ``await asyncio.to_thread(s3.write, store, …)``.
+- If ``write`` or ``remove`` returns, it has changed the object once, even if boto3 had to repeat a request.
+- ``Conflict`` means that other clients changed the object during each of 40 attempts, or that the store rejects valid
+  conditional requests. Like ``TokenTooOld``, it leaves the object unchanged.
 
 ``report.json`` itself is a pointer: it contains the newest token and the key of the content, which is a separate object
 under ``report.json.fenced/``. A single object for both would be unsafe. The store compares ETags, and an object that is
