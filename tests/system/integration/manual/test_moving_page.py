@@ -116,15 +116,13 @@ def test_program_with_both_locks_waits_for_holder_of_advisory_lock(start, observ
     cleanup.callback(server.stop)
     sql = Session(server.url)
     cleanup.callback(sql.close)
-    sql("CREATE TABLE accounts AS SELECT 7 AS id, 0 AS balance")
     sql("SELECT pg_advisory_lock(7)")
     program = start(sys.executable, "-c", ADVISORY, **server.environment)
     await_that_one_waits(sql)
     assert observer.get("accounts/7").held
-    assert sql("SELECT balance FROM accounts") == "0"
+    assert program.poll() is None
     sql("SELECT pg_advisory_unlock(7)")
-    output_of(program)
-    assert sql("SELECT balance FROM accounts") == "10"
+    assert output_of(program) == "sending the statement of account 7\n"
 
 
 @pytest.mark.parametrize(
