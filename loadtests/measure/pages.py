@@ -69,7 +69,6 @@ SELECTED_ROWS = {
 NOTES = {
     ("aging", "1002547c5c84"): "The router's live memory varied between rounds by more than its allowance, so "
     "**this check cannot tell a slow leak in the router from noise**.",
-    ("interfaces", "a098878ffff0"): "The cluster had 15 groups.",
     ("keepalives", "313aa5b0ceef"): "The cluster had 9 groups.",
     ("overload", "f5999712338d"): "The cluster had 15 groups.",
 }
