@@ -214,7 +214,7 @@ class SimulatedLink:
         self._timer = None
         self.is_reading = True
         """Whether losses are processed as they arrive. A blocking client reads only during its requests and checks."""
-        self._is_timer_blocked = False
+        self.is_timer_blocked = False
         self.core = AgentCore(
             self, b"", TIMEOUT_S * 1000, clock=machine.process.boottime_ms, wall=machine.process.wall_ms
         )
@@ -232,12 +232,12 @@ class SimulatedLink:
 
     async def stall(self, seconds: float, *, is_stopped: bool) -> None:
         """Run no timer and read nothing, as a stopped program does, or one that is in a long call into C."""
-        self._is_timer_blocked, self.is_reading = True, False
+        self.is_timer_blocked, self.is_reading = True, False
         if is_stopped:
             self._machine.stopped_programs.add(self._identity)
         await asyncio.sleep(seconds)
         self._machine.stopped_programs.discard(self._identity)
-        self._is_timer_blocked, self.is_reading = False, True
+        self.is_timer_blocked, self.is_reading = False, True
         self.wake()
 
     @property
@@ -279,7 +279,7 @@ class SimulatedLink:
             self._timer = self.loop.call_later(min(left_ms, LOOK_MS) / 1000 + 1e-6, self._tick)
 
     def _tick(self):
-        if self._is_timer_blocked:
+        if self.is_timer_blocked:
             return
         if not self.core.closed and (self.core.wake_ms <= self.core.clock() or self.core.has_clock_jumped):
             self.core.advance()

@@ -70,6 +70,8 @@ SUSPENDED_S = 5.0
 """The pause of an agent that is replaced. Its programs' requests time out meanwhile, and go to the new agent."""
 SETTLE_S = 0.001
 SETTLE_LOOKS = 200
+BUSY_AHEAD_S = 0.04
+"""How long before its deadline a program that overlooks a loss stops running its timer."""
 RECOVERY_S = (0.5, 2.0)
 """The range of times from the end of an outage to the restart of an agent, in which it may reach the group again."""
 STOPPED_RULE = "a stopped program loses its lock within twice the TTL"
@@ -581,7 +583,12 @@ class Program:
             await self._reclaim_from_next_agent(step.name, kills=False)
             deadlines_ms.append(leases.deadline_ms(step.name, hold.token))
         ask.given_up, self._link.is_reading = True, False  # The checks must not read the loss for the program.
-        await asyncio.sleep(0 if self._application.hurry else restart_at - loop.time())
+        restart_at = loop.time() if self._application.hurry else restart_at
+        # The timer would learn of the loss, so the program becomes busy just before its deadline.
+        while (left_s := min(restart_at - loop.time(), (hold.deadline_ms - core.clock()) / 1000)) > BUSY_AHEAD_S:
+            await asyncio.sleep(left_s - BUSY_AHEAD_S / 2)
+        self._link.is_timer_blocked = True
+        await asyncio.sleep(restart_at - loop.time())
         has_expired = hold.deadline_ms <= core.clock()
         # An agent passes on only the locks that it holds as it shuts down. Otherwise a release waits for the lease.
         ask.runs_out |= has_expired or Reclaim.KILLED in variation
@@ -600,6 +607,8 @@ class Program:
     async def _reclaim_from_next_agent(self, name: str, *, kills: bool) -> None:
         machine, down_s = self._machine, self._chance.choice((0.0, STOP_S / 2))
         await (machine.kill(down_s) if kills else machine.restart(down_s))
+        self._link.is_timer_blocked = False
+        self._link.wake()
         for _ in range(2):  # The first request fails on the old connection, and closes it without reading from it.
             with contextlib.suppress(*TROUBLE):
                 await self._get(name)
