@@ -62,9 +62,11 @@ def _withdraws_without_a_token(self: Finish) -> None:
     _SEND(self)
 
 
-async def _waits_in_one_group(self: claims.Claiming, parallel: Parallel, routing: Any, limit: WaitLimit) -> None:
+async def _waits_in_one_group(
+    self: claims.Claiming, parallel: Parallel, attempts: Any, routing: Any, limit: WaitLimit
+) -> None:
     del routing.requests[1:]
-    await _WAIT_IN_ALL(self, parallel, routing, limit)
+    await _WAIT_IN_ALL(self, parallel, attempts, routing, limit)
 
 
 async def _marks_expire(link: Any, kind: Kind, names: list[str], **more: Any) -> list[Answer]:

@@ -38,7 +38,7 @@ ALIKE = (
     "tests/common/protocol/test_turn.py",
     "tests/router/http/test_connection.py",
     *(f"tests/shard/node/{name}.py" for name in ("test_engine_loop", "cluster/test_peers", "serving/test_ticks")),
-    *(f"tests/system/released/test_{name}.py" for name in ("names", "modules", "logs")),
+    "tests/system/released/test_logs.py",
     *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
     "tests/sdk/core/test_listeners.py",
     "tests/agent/test_telemetry.py",
