@@ -50,14 +50,19 @@ public final class Recipes {
             return of("schedule", Holdfast.quoted(schedule)).in(zone);
         }
 
-        /** Runs once in each window of this length. Windows start at multiples of it, in UTC. */
+        /** Runs once in each window of this length, which is at most an hour. Windows start at multiples of it, in UTC. */
         public static Job every(Duration period) {
+            // When summer time begins, two calls at the same local time could fall into one UTC window, and skip a run.
+            if (period.compareTo(Duration.ofHours(1)) > 0) {
+                throw new IllegalArgumentException(
+                    "a period of more than an hour needs your scheduler's time zone, as in every(period, ZoneId.of(\"Europe/Berlin\"))");
+            }
             return of("every_ms", period.toMillis());
         }
 
-        /** The same with windows that follow the clocks of a time zone. */
+        /** Runs once in each window of any length. The windows follow the clocks of the time zone. */
         public static Job every(Duration period, ZoneId zone) {
-            return every(period).in(zone);
+            return of("every_ms", period.toMillis()).in(zone);
         }
 
         private Job in(ZoneId zone) {

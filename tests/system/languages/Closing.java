@@ -1,4 +1,5 @@
 import java.time.Duration;
+import java.time.ZoneOffset;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutionException;
@@ -8,7 +9,7 @@ import java.util.concurrent.TimeUnit;
 /** Checks what closing a client does to its calls, locks and threads. */
 class Main {
     static final Duration TTL = Duration.ofMinutes(2);
-    static final Recipes.Job JOB = Recipes.Job.every(Duration.ofDays(300)).withRetry().withWait(TTL);
+    static final Recipes.Job JOB = Recipes.Job.every(Duration.ofDays(300), ZoneOffset.UTC).withRetry().withWait(TTL);
 
     static void expect(Object expected, Object actual) {
         if (!expected.equals(actual)) throw new AssertionError("expected " + expected + ", got " + actual);

@@ -23,7 +23,10 @@ TTL_S = 3
 @pytest.mark.parametrize("windows", YEARLY)
 def test_job_runs_in_one_language_and_is_skipped_in_the_others(start_in, name, windows, retry):
     def once(language, job):
-        return start_in(language, "once", job, *YEARLY[windows], retry, 60_000, 0)
+        every_ms, schedule, zone = YEARLY[windows]
+        if language in ("go", "java"):  # They require the zone that the others use by default.
+            zone = zone or "UTC"
+        return start_in(language, "once", job, every_ms, schedule, zone, retry, 60_000, 0)
 
     programs = [once(language, name) for language in NEEDS]
     lines = {program: program.said() for program in programs}

@@ -14,7 +14,7 @@ from .test_recipes import TTL_MS, YEAR_MS
 
 pytestmark = pytest.mark.long
 
-JOB = (YEAR_MS, "", "", "true", TTL_MS, TTL_MS)
+JOB = (YEAR_MS, "", "UTC", "true", TTL_MS, TTL_MS)
 CALLS = {"once": JOB, "lead": ("", TTL_MS), "leader": (), "observe": ()}
 
 

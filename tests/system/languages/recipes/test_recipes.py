@@ -25,7 +25,8 @@ from .programs import NEEDS
 
 pytestmark = pytest.mark.long
 
-YEAR_MS = 365 * 86_400_000
+HOUR_MS = 3_600_000
+YEAR_MS = 365 * 24 * HOUR_MS
 TTL_MS = 60_000
 REFUSALS = {"error bad-request", "error invalid-argument", "error invalid-name", "error too-large"}
 
@@ -37,7 +38,7 @@ def start(request, start_in):
 
 @pytest.fixture
 def once(start, name):
-    def once(*, every_ms=YEAR_MS, schedule="", timezone="", retry=False, ttl_ms=TTL_MS, wait_ms=0, url=""):
+    def once(*, every_ms=YEAR_MS, schedule="", timezone="UTC", retry=False, ttl_ms=TTL_MS, wait_ms=0, url=""):
         return start("once", name, every_ms, schedule, timezone, str(retry).lower(), ttl_ms, wait_ms, url=url)
 
     return once
@@ -159,7 +160,7 @@ def test_job_with_retry_is_not_recorded_after_a_loss(once, cluster, name):
     [
         pytest.param("go", {"every_ms": 0}, id="go-no window"),
         pytest.param("go", {"timezone": "Mars/Olympus"}, id="go-unknown zone"),
-        pytest.param("go", {"every_ms": 0, "schedule": "0 6 * * *"}, id="go-no zone"),
+        pytest.param("go", {"every_ms": 0, "schedule": "0 6 * * *", "timezone": ""}, id="go-no zone"),
         pytest.param("go", {"every_ms": 0, "schedule": "0 25 * * *", "timezone": "UTC"}, id="go-bad hour"),
         pytest.param("go", {"schedule": "0 6 * * *", "timezone": "UTC"}, id="go-both"),
         # Java's types rule out the other mistakes.
@@ -171,6 +172,12 @@ def test_job_with_retry_is_not_recorded_after_a_loss(once, cluster, name):
 def test_bad_job_is_refused(once, cluster, name, options):
     assert once(**options).said(10) in REFUSALS
     assert state(cluster, name)["marks"] == []
+
+
+def test_period_that_summer_time_could_skip_needs_a_time_zone(once, cluster, name):
+    assert once(every_ms=HOUR_MS + 1, timezone="").said().startswith("error")
+    assert state(cluster, name)["marks"] == []
+    assert outcome_of(once(every_ms=HOUR_MS, timezone="")) == "ran"
 
 
 @pytest.mark.parametrize("retry", [False, True])
