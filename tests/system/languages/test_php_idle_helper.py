@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import signal
 import subprocess
+import time
 
 import pytest
 
@@ -312,6 +313,28 @@ say('kept');
         paused_helpers(running, 1)
         running.process.send_signal(signal.SIGSTOP)
         await_free(cluster, name)
+        running.process.send_signal(signal.SIGCONT)
+        running.send("")
+        assert running.said() == "kept"
+
+
+def test_stopped_script_loses_its_lock_and_learns_of_it(run, cluster, name):
+    script = "$lock = $holdfast->lock(NAME, ttlMs: 2000); pause(); say($lock->held() ? 'held' : 'lost');"
+    with run(script) as running:
+        paused_helpers(running, 1)
+        running.process.send_signal(signal.SIGSTOP)
+        await_free(cluster, name)
+        running.process.send_signal(signal.SIGCONT)
+        running.send("")
+        assert running.said() == "lost"
+
+
+def test_script_keeps_its_lock_through_a_short_stop(run):
+    script = "$holdfast->withLock(NAME, function () { pause(); sleep(8); }, ttlMs: 6000); say('kept');"
+    with run(script) as running:
+        paused_helpers(running, 1)
+        running.process.send_signal(signal.SIGSTOP)
+        time.sleep(1)
         running.process.send_signal(signal.SIGCONT)
         running.send("")
         assert running.said() == "kept"
