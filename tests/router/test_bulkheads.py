@@ -52,7 +52,7 @@ class Tenant:
         self.signing_key = signing_key(read_formation(cluster.formation).secret, self.number)
         # A request that lasts until its deadline opens the breaker. Once it is open, the first attempt gets this error.
         async with asyncio.timeout(30):
-            while "does not respond: try" not in self.sdk.refusal.message:
+            while f"group {DOWN} does not respond" not in self.sdk.refusal.message:
                 await self.sdk.request(DOWN, self.batch(Kind.GET, DOWN, 1), kind=Msg.READ, deadline_ms=600)
 
     def name_in(self, group):

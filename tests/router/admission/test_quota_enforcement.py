@@ -161,21 +161,26 @@ async def test_admin_requests_are_charged_but_served_when_rate_is_exhausted(slow
 
 
 @pytest.mark.long
-async def test_watch_costs_as_much_as_read(service: Service) -> None:
-    sdk, group, client = await opened(service)
+async def test_watch_is_throttled_when_reads_have_used_up_the_rate(slow_service: Service) -> None:
+    sdk, group, client = await opened(slow_service)
     await drained(sdk, group, client)
-    on, off = (encode(WatchRequest(NAME, on=on)) for on in (True, False))
-    sdk.connection.send(Msg.WATCH, group, 20_000, on)
+    await overdraw(sdk)
+    sdk.connection.send(Msg.WATCH, group, 20_000, encode(WatchRequest(NAME)))
     assert await sdk.reply(20_000) == Code.THROTTLED
+
+
+@pytest.mark.long
+async def test_watches_use_up_the_rate(slow_service: Service) -> None:
+    sdk, group, _ = await opened(slow_service)
+    on, off = (encode(WatchRequest(NAME, on=on)) for on in (True, False))
     async with asyncio.timeout(20):
-        await asyncio.sleep(sdk.refusal.retry_after_ms / 1000)
         for request in range(20_001, 20_001 + 2 * BURST):
             sdk.connection.send(Msg.WATCH, group, request, on)
             sdk.connection.send(Msg.WATCH, group, request, off)
         while (found := await sdk.next())[0] != Msg.REFUSED:
             pass
     assert decode_refusal(found[3]).code == Code.THROTTLED
-    await until_nothing_is_in_flight(service)
+    await until_nothing_is_in_flight(slow_service)
 
 
 async def test_undecodable_batch_is_charged(service: Service) -> None:
