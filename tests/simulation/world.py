@@ -7,6 +7,7 @@ import contextlib
 import heapq
 import itertools
 import random
+import warnings
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
@@ -99,13 +100,16 @@ class World:
         for fiber in list(self.fibers):
             fiber.process.die()
             fiber.resume()
-        for task in self._kept:
-            if not task.done():
-                # A task group wraps _RunOver in an exception group.
-                with contextlib.suppress(Exception, _RunOver, BaseExceptionGroup):
-                    task.get_coro().throw(_RunOver)
-                with contextlib.suppress(Exception, _RunOver, BaseExceptionGroup):
-                    task.get_coro().close()
+        with warnings.catch_warnings():
+            # No loop runs any more, so a ``finally`` block that starts a task leaves its coroutine unstarted.
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+            for task in self._kept:
+                if not task.done():
+                    # A task group wraps _RunOver in an exception group.
+                    with contextlib.suppress(Exception, _RunOver, BaseExceptionGroup):
+                        task.get_coro().throw(_RunOver)
+                    with contextlib.suppress(Exception, _RunOver, BaseExceptionGroup):
+                        task.get_coro().close()
         self._kept.clear()
         self._events.clear()
 
