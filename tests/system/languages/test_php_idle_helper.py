@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+import holdfast.sync
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 
@@ -327,6 +328,20 @@ def test_stopped_script_loses_its_lock_and_learns_of_it(run, cluster, name):
         running.process.send_signal(signal.SIGCONT)
         running.send("")
         assert running.said() == "lost"
+
+
+def test_script_that_was_stopped_in_the_queue_starts_its_work_with_a_new_grant(run, cluster, name):
+    script = "$holdfast->withLock(NAME, function ($lock) { say($lock->token); pause(); }, ttlMs: 2000, waitMs: 60_000);"
+    with holdfast.sync.connect(cluster.url, cluster.api_key) as client:
+        rival = client.lock(name, wait=PATIENCE_S).acquire()
+        with run(script) as running:
+            wait_until(lambda: state(cluster, name)["waiters"], "a waiter", PATIENCE_S)
+            running.process.send_signal(signal.SIGSTOP)
+            rival.release()
+            with client.lock(name, wait=PATIENCE_S) as later:
+                newest = later.token
+            running.process.send_signal(signal.SIGCONT)
+            assert int(running.said()) > newest
 
 
 def test_script_keeps_its_lock_through_a_short_stop(run):
