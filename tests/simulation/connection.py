@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import deque
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,8 @@ SPIKE_CHANCE = 0.002
 SPIKE_S = 0.05
 UNACKNOWLEDGED_S = 30.0
 """The time for which a kernel retransmits before it gives up on a connection."""
+_IDLE_PIPE = os.pipe()
+"""A real descriptor for a router that polls a socket. It never hangs up, so only the event loop reports the end."""
 HIGH_WATER_BYTES = 64 << 10
 SPLIT_CHANCE = 0.01
 
@@ -116,7 +119,7 @@ class Half(asyncio.Transport):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "socket":  # It has no family, so no options of TCP are set on it.
-            return SimpleNamespace(family=None, shutdown=lambda how: self.close())
+            return SimpleNamespace(family=None, shutdown=lambda how: self.close(), fileno=lambda: _IDLE_PIPE[0])
         return self.theirs if name == "peername" else default
 
     @property

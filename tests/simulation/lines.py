@@ -14,7 +14,6 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast_common.servers.connections import Acceptor
 from holdfast_router.grpc.statuses import duration_of
 from holdfast_router.grpc.translation import MODES_TO_PROTO
-from holdfast_router.http.exchange import Exchange
 from tests.simulation.connection import Half
 from tests.simulation.rpcs import GRPC_PORT, framed, take_frame
 
@@ -213,11 +212,6 @@ def take_response(came: bytearray) -> bytes | None:
     if code:
         raise Refused(code, definite)
     return cast(bytes, message)
-
-
-def is_cut(exchange: Exchange) -> bool:
-    """Return whether the router knows that the caller has disconnected. This replaces a check of the socket."""
-    return exchange.disconnected or exchange._connection.transport.is_closing()
 
 
 async def listen(acceptor: Acceptor, host: str, port: int) -> tuple[str, int]:

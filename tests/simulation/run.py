@@ -27,7 +27,6 @@ from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.formation import FormationFile
 from holdfast_router.dispatch.group import GroupDispatch
 from holdfast_router.dispatch.records import Outcome, PendingBatch
-from holdfast_router.http.exchange import Exchange
 from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation, pack_slots
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
@@ -41,7 +40,7 @@ from tests.simulation.faults import Nemesis
 from tests.simulation.foundings import Foundings
 from tests.simulation.idle import Idle
 from tests.simulation.key_callers import with_redis
-from tests.simulation.lines import is_cut, listen
+from tests.simulation.lines import listen
 from tests.simulation.logs import Logs
 from tests.simulation.neighbours import Neighbour
 from tests.simulation.operators import Operator
@@ -307,7 +306,6 @@ class Run:
             "holdfast_router.process.Metrics", **{"return_value.instruments.loop_watch.recent_lags_s": ()}
         )
         patches = contextlib.ExitStack()
-        patches.enter_context(mock.patch.object(Exchange, "is_peer_closed", property(is_cut)))
         patches.enter_context(mock.patch.object(Acceptor, "listen", listen))
         patches.enter_context(mock.patch.object(logging.Logger, "_log", self._logged))
         patches.enter_context(mock.patch("holdfast_agent.tunnel.addresses_of", known_by_name))
