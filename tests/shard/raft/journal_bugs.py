@@ -60,7 +60,7 @@ _REOPEN, _COLLECT = Journal._reopen, Journal._collect_garbage
 BUGS: dict[str, Apply] = {
     "a sync that does nothing": _replace(SimAppendFile, "sync", lambda self: None),
     "names that are never synced": _replace(SimDisk, "sync_directory", lambda self: None),
-    "records taken unchecked": _replace(recovery, "zlib", mock.Mock(crc32=_crc_is_not_looked_at)),
+    "records taken unchecked": _replace(recovery, "_crc32", _crc_is_not_looked_at),
     "a torn tail left in place": _replace(SimDisk, "truncate", lambda self, name, size: None),
     "every bad record refused": _replace(recovery, "highest_synced_write", lambda *_: 1 << 60),
     "segments deleted with live entries": _replace(Journal, "_collect_garbage", _give_up_the_oldest),

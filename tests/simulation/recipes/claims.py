@@ -125,6 +125,11 @@ class Claims(Recipe):
             if not (self.plan.old_claims and crossed_move and WRONG_GROUP in str(error)):
                 raise
             self.reached("old claim crossed a move")
+        except holdfast.Rejected as error:
+            # The group's cancellation of an old claim can reach the client before the new slot table does.
+            if not (self.plan.old_claims and self.watch.exports and "has replaced it in the queue" in str(error)):
+                raise
+            await self._claim(program, step)
         finally:
             self.watch.ended[program.who] = program.process
 
