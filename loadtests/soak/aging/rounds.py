@@ -20,6 +20,7 @@ import holdfast
 from holdfast.admin import Admin
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.security.tls import client_context
+from holdfast_router.operations.local_transport import IDLE_S
 from loadtests.harness.local_agent import local_agent
 from loadtests.soak.growth import MIB
 
@@ -36,10 +37,11 @@ ROUNDS_MIN: Final = 4
 CONNECTIONS_PER_S_MAX: Final = 80
 """The highest mean rate. It lets the servers' ten-minute retention periods fill in the first half of the shortest
 run. At a constant rate, the state that they retain then stays level."""
-REST_S: Final = 3.0
-"""The time that the servers get to close their ends of the connections."""
-READINGS: Final = 4
-"""The number of readings of each heap, each after a rest. They outlast the 10 s for which an export can hang."""
+REST_S: Final = 2 * IDLE_S + 1
+"""The time after which the router has dropped its clients for idle tenants. Until then, it keeps up to 10 MiB for them,
+depending on when it last swept."""
+READINGS: Final = 3
+READING_GAP_S: Final = 1.5
 
 
 def run(connections: int, out: Path) -> None:
@@ -122,8 +124,8 @@ class _Aging:
     async def _read_heaps(self, *, with_types: bool) -> dict[str, Heap]:
         """Return the smallest of several readings of each process, because an export in flight takes several MiB."""
         readings: dict[str, list[Heap]] = {name: [] for name in self._processes}
-        for _ in range(READINGS):
-            await asyncio.sleep(REST_S)
+        for number in range(READINGS):
+            await asyncio.sleep(READING_GAP_S if number else REST_S)
             for name, process in self._processes.items():
                 readings[name].append(await asyncio.to_thread(self._heaps.read, process.pid, with_types=with_types))
         return {name: min(heaps, key=lambda heap: heap.live) for name, heaps in readings.items()}
