@@ -49,6 +49,12 @@ UPGRADE_STEPS = (
     ("docs/reference/sdk.md", "\nholdfast.protocol.errors.", "\nholdfast."),
     # The fencing middleware requires a resource.
     ("docs/guide/fencing.md", 'guards_in("fences")))', 'guards_in("fences"), lambda environ: environ["PATH_INFO"]))'),
+    # The summary of deadlocks claims no whole hour.
+    (
+        "docs/guide/troubleshooting.md",
+        "0 ended in the last hour.",
+        "0 ended. The router remembers ended ones for an hour, unless it restarts.",
+    ),
 )
 """The changes that the changelog requires of the release's examples: a page, its text and the replacement."""
 
