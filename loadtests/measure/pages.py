@@ -67,8 +67,8 @@ SELECTED_ROWS = {
 }
 """A column, and its cells in the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
 NOTES = {
-    ("aging", "1002547c5c84"): "The router's live memory varied between rounds by more than its allowance, so "
-    "**this check cannot tell a slow leak in the router from noise**.",
+    ("aging", "0ee4e7945586"): "Only peaks of resident memory rose too much, while the live memory stayed level. "
+    "The simulator ran beside it at a low priority.",
     ("keepalives", "313aa5b0ceef"): "The cluster had 9 groups.",
     ("overload", "f5999712338d"): "The cluster had 15 groups.",
 }
