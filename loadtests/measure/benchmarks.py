@@ -106,7 +106,7 @@ ON_REQUEST = {
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
     "aging": Benchmark(25, "loadtests.soak --connections 100000"),
-    "features": Benchmark(8, "loadtests.features --groups 15"),
+    "features": Benchmark(3, "loadtests.features --groups 15"),
 }
 """The benchmarks that run only if they are named, because they take long or their results rarely change."""
 BENCHMARKS = ROUTINE | ON_REQUEST
