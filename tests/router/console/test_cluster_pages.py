@@ -288,13 +288,17 @@ def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, brows
 
 
 def test_traces_are_searched_by_duration_and_time(served: Served, browser: Browser, visitor: Visitor) -> None:
+    def outcomes() -> list[str]:
+        # The leader's own trace of the wait remains if the leader has reported it before the router could adopt it.
+        return [outcome for outcome in column(browser, "Recent traces", "Outcome") if outcome != "timed out"]
+
     def search(**fields: str) -> list[str]:
         browser.open("traces?lock=timed")
         for name, value in fields.items():
             browser.execute_script("arguments[0].value = arguments[1]", browser.one(f"[name={name}]"), value)
         browser.execute_script("arguments[0].form.requestSubmit()", browser.one(f"[name={name}]"))
         browser.one(f'[data-key^="page-"][data-key*="{next(iter(fields))}="]')
-        return column(browser, "Recent traces", "Outcome")
+        return outcomes()
 
     served.traced("/v1/acquire", served.shop, name="timed", ttl_ms=600_000)
     served.traced("/v1/acquire", served.shop, name="timed", wait_ms=300)
@@ -306,7 +310,7 @@ def test_traces_are_searched_by_duration_and_time(served: Served, browser: Brows
     assert search(since="2001-01-01T00:00", until="2999-01-01T00:00") == ["409, timed out", "200"]
     browser.press("Started", within="thead")
     browser.one("th[aria-sort=ascending]")
-    assert column(browser, "Recent traces", "Outcome") == ["200", "409, timed out"]
+    assert outcomes() == ["200", "409, timed out"]
     assert search(since="2000-01-01T00:00", until="2001-01-01T00:00") == []
 
 
