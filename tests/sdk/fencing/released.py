@@ -6,7 +6,9 @@ import importlib.util
 import sys
 from pathlib import Path
 from types import ModuleType
+from unittest import mock
 
+from holdfast_common.protocol import names
 from tests.system.released.checkout import check_out
 
 RELEASE_0_4 = "b232105"
@@ -17,5 +19,6 @@ def released_helper(name: str, directory: Path) -> ModuleType:
     path = check_out(RELEASE_0_4, directory) / "clientsdk" / "holdfast" / "fencing" / f"{name}.py"
     spec = importlib.util.spec_from_file_location(f"released_{name}", path)
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    with mock.patch.dict(sys.modules, {"holdfast.protocol.names": names}):  # the path that it had in that release
+        spec.loader.exec_module(module)
     return module
