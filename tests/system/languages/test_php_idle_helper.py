@@ -330,8 +330,13 @@ def test_stopped_script_loses_its_lock_and_learns_of_it(run, cluster, name):
         assert running.said() == "lost"
 
 
-def test_script_that_was_stopped_in_the_queue_starts_its_work_with_a_new_grant(run, cluster, name):
-    script = "$holdfast->withLock(NAME, function ($lock) { say($lock->token); pause(); }, ttlMs: 2000, waitMs: 60_000);"
+@pytest.mark.parametrize("outlasts_wait", [False, True])
+def test_script_that_was_stopped_in_the_queue_starts_no_work_with_its_expired_grant(run, cluster, name, outlasts_wait):
+    wait_s = 8 if outlasts_wait else 60
+    script = f"""
+try {{ $holdfast->withLock(NAME, fn ($lock) => say($lock->token), ttlMs: 2000, waitMs: {1000 * wait_s}); }}
+catch (Holdfast\\LockLost) {{ say('lost'); }}
+"""
     with holdfast.sync.connect(cluster.url, cluster.api_key) as client:
         rival = client.lock(name, wait=PATIENCE_S).acquire()
         with run(script) as running:
@@ -340,8 +345,10 @@ def test_script_that_was_stopped_in_the_queue_starts_its_work_with_a_new_grant(r
             rival.release()
             with client.lock(name, wait=PATIENCE_S) as later:
                 newest = later.token
+            time.sleep(wait_s if outlasts_wait else 0)  # The script stays stopped until its wait is over.
             running.process.send_signal(signal.SIGCONT)
-            assert int(running.said()) > newest
+            line = running.said()
+            assert line == "lost" if outlasts_wait else int(line) > newest
 
 
 def test_script_keeps_its_lock_through_a_short_stop(run):
@@ -349,7 +356,7 @@ def test_script_keeps_its_lock_through_a_short_stop(run):
     with run(script) as running:
         paused_helpers(running, 1)
         running.process.send_signal(signal.SIGSTOP)
-        time.sleep(1)
+        time.sleep(1)  # the length of the stop
         running.process.send_signal(signal.SIGCONT)
         running.send("")
         assert running.said() == "kept"

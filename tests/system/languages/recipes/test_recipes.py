@@ -175,7 +175,9 @@ def test_bad_job_is_refused(once, cluster, name, options):
 
 
 def test_period_that_summer_time_could_skip_needs_a_time_zone(once, cluster, name):
-    assert once(every_ms=HOUR_MS + 1, timezone="").said().startswith("error")
+    line = once(every_ms=HOUR_MS + 1, timezone="").said()
+    assert line.startswith("error")
+    assert "more than an hour needs your scheduler's" in line
     assert state(cluster, name)["marks"] == []
     assert outcome_of(once(every_ms=HOUR_MS, timezone="")) == "ran"
 
