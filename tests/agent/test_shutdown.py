@@ -11,7 +11,7 @@ import pytest
 import holdfast.sync
 from holdfast._util.clock import boottime_ms
 from holdfast.errors import OutcomeUnknown
-from holdfast_common.protocol.agent import AgentMsg, ClaimedHold, LeaseQuery
+from holdfast_common.protocol.agent import Acquire, AgentMsg, ClaimedHold, LeaseQuery
 from holdfast_common.protocol.security.lockid import LockID
 from tests.support.polling import wait_until
 from tests.support.proxy import Proxy
@@ -127,3 +127,22 @@ def test_replaced_agent_leaves_a_reclaimed_lock_alone_when_it_resumes(service, a
                 read_loss()
         operator.release(lock_id)
         assert operator.try_lock(name) is None
+
+
+def test_replaced_agent_grants_nothing_on_an_old_connection_when_it_resumes(service, agent):
+    """The next agent would have to reclaim such a grant, which would then stay busy after its release."""
+    name = "replaced/unread"
+    first = agent.client()
+    agent.process.send_signal(signal.SIGSTOP)
+    with ExitStack() as cleanup:
+        cleanup.callback(agent.process.send_signal, signal.SIGCONT)
+        os.waitid(os.P_PID, agent.process.pid, os.WSTOPPED)
+        agent.path.unlink()
+        agent.path.with_name("agent.sock.lock").unlink()
+        successor = cleanup.enter_context(RunningAgent(service, agent.path))
+        acquire = first.send(AgentMsg.ACQUIRE, Acquire(1, name, 300_000, 0))
+        assert agent.stop(signal.SIGCONT) == 69
+        with pytest.raises(ConnectionError):
+            first.answer(acquire)
+        token, _ = successor.client().acquire(name)
+        assert token

@@ -13,7 +13,7 @@ from holdfast.core.agent.client import AgentCore
 from holdfast.core.agent.hold import AgentHold
 from holdfast.core.agent.refusals import error_of
 from holdfast.core.client import LOOK_MS
-from holdfast_common.protocol.agent import AgentMsg, decode_cancel, decode_lock_refusal, decode_lost
+from holdfast_common.protocol.agent import AgentMsg, decode_lock_refusal, decode_lost
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Msg, Welcome
@@ -173,8 +173,6 @@ class SimulatedSocket:
             return
         if kind == AgentMsg.RELEASE and machine.is_redelivered(body):
             machine.watch.world.count("state: release redelivered beside a suspended agent")
-        if kind == AgentMsg.CANCEL:
-            machine.cancels.add((machine.agent.instance, self.identity, decode_cancel(body)))
         if kind == Msg.HELLO:
             core = machine.link.core
             machine.agent.process(self.identity, machine.link.upstream, end_is_seen=True).connected(self)

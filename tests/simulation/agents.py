@@ -97,8 +97,6 @@ class Machine:
         self.is_closing = False
         self._replaced: Machine | None = None
         """The state of an agent that still exists, although the current one has taken its socket."""
-        self.cancels: set[tuple[str, object, int]] = set()
-        """The agent instance, the process and the acquire's id of each CANCEL that an agent has received."""
         self.stopped_programs: set[str] = set()
         """The programs that the kernel reports as stopped."""
         self.runs = 0
@@ -330,12 +328,13 @@ class Machine:
         return has_reached[0]
 
     async def replace(self) -> None:
-        """Suspend the agent and start another. The old one then resumes, serves its connections and shuts down."""
+        """Suspend the agent and start another. The old one then resumes, and serves its connections until it exits."""
         connection = self.link._connection
         if not self.is_up.is_set() or self.is_closing or self._replaced or not (connection and connection.transport):
             return
         self.watch.world.note(f"the agent of {self.process.name} is suspended and replaced")
         old = self._replaced = copy.copy(self)
+        old.link.is_replaced = lambda: True  # A real agent checks its files before each message to a router.
         for socket in old.sockets:
             socket.stay_with(old)
         self.sockets, self._inbox, self.is_up, self.is_listening = {}, deque(), asyncio.Event(), False
@@ -343,12 +342,9 @@ class Machine:
         self.process.spawn(self._start_after(0.0), "next agent")
         await old.stop(SUSPENDED_S)
         await asyncio.sleep(STOP_S)
-        for process in old.agent.processes.values():
-            for lock in process.held.values():  # Its CANCEL may have gone to the new agent, as after a kill.
-                ids = [each for each, key in process.held_keys.items() if key == (lock.name, lock.token)]
-                if not any((old.agent.instance, process.key, each) in self.cancels for each in ids):
-                    self.watch.left.pop((lock.name, lock.as_claimed().metadata.decode()), None)
-        await old._shut_down()
+        old.is_up.clear()
+        old._drop_link()
+        old._reset_sockets()
         self._replaced = None
 
     def is_redelivered(self, release: bytes) -> bool:

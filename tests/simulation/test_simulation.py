@@ -68,7 +68,8 @@ SAVED = {
     "agent-stops-between-checks": "a stopping agent waits for the check that precedes the release of a lost lock",
     "stolen-before-reclaim": "a lock that was stolen before its reclaim may stay busy after its release",
     "client-dies-with-its-cancel": "a grant may last for its TTL if its client dies before it can cancel it",
-    "replaced-agent-grants-abandoned-acquire": "a late grant of a replaced agent may last for its TTL",
+    "replaced-agent-has-abandoned-acquire": "a replaced agent does not grant what was cancelled at the next",
+    "acquire-reaches-replaced-agent": "a release frees a lock whose acquire first went to a replaced agent",
 }
 SLOW_KINDS = ("outages", "large", "spaced", "machines", "wide")
 
