@@ -7,6 +7,10 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
+# Jobs import these on first use. A thread that is held up in an import would block the others outside the schedule.
+import holdfast._client.recipes.summer_time
+import holdfast._steps.window_arguments  # noqa: F401
+
 YEAR_S = 365 * 86400
 
 
