@@ -124,3 +124,37 @@ except KeyboardInterrupt:
     print(lock.held)
 """
     assert await output_at(service.url, program) == "True"
+
+
+INTERRUPTED_CHECK = """
+import gevent, threading
+
+has_lock, may_end = threading.Event(), threading.Event()
+
+def hold():
+    client.lock("b").acquire()
+    has_lock.set()
+    may_end.wait()
+
+holder = threading.Thread(target=hold)
+holder.start()
+has_lock.wait()
+with gevent.Timeout(0.01, False):
+    while holder.is_alive():  # The timeout fires in here, as it can in the SDK's own call.
+        pass
+gevent.sleep(2.5)  # The SDK checks the owners of dropped locks once a second.
+print(client.get("b").held)
+may_end.set()
+print(client.lock("b", wait=20).acquire().held)
+"""
+
+
+@pytest.mark.long
+async def test_timeout_in_a_check_of_its_thread_does_not_release_a_dropped_lock() -> None:
+    service = Service()
+    await service.start()
+    try:
+        output = await output_at(service.url, f"{PATCH}\nimport holdfast.sync\n{CREATE}{INTERRUPTED_CHECK}")
+        assert output.split() == ["True", "True"]
+    finally:
+        await service.stop()

@@ -22,6 +22,7 @@ from holdfast._transport.base import Transport, all_transports
 from holdfast._transport.exit_handlers import skip_exit_handlers_if
 from holdfast._util.clock import boottime_ms
 from holdfast._util.greenlets import main_greenlet_errors
+from holdfast._util.liveness import has_shutdown_begun
 from holdfast._util.tables import members_of
 from holdfast._util.working_threads import queued_jobs, working_threads
 from holdfast.core.base_hold import HELD
@@ -98,7 +99,7 @@ class LateResignation:
         hold, core = self._hold, self._hold.core
         if hold.state is not HELD or core.closing:
             return
-        if _is_interrupted() or _is_shutting_down():
+        if _is_interrupted() or has_shutdown_begun():
             self._until_ms = core.clock() + hold.ttl_ms
         if core.clock() < self._until_ms and working_threads([self._leaving_thread]):
             core.after(POLL_S * 1000, self._poll)
@@ -202,8 +203,3 @@ def _stems_from_exit(error: object) -> bool:
         seen.add(id(error))
         error = error.__context__
     return False
-
-
-def _is_shutting_down() -> bool:
-    """Return whether the main thread has ended, and the interpreter waits for the other threads."""
-    return getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()
