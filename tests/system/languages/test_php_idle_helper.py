@@ -351,6 +351,25 @@ catch (Holdfast\\LockLost) {{ say('lost'); }}
             assert line == "lost" if outlasts_wait else int(line) > newest
 
 
+def test_check_that_a_stop_interrupts_reports_the_loss_in_the_meantime(run, cluster, name):
+    script = """
+        $lock = $holdfast->lock(NAME, ttlMs: 6000);
+        pause();
+        pcntl_signal(SIGALRM, function () { say('stopping'); posix_kill(getmypid(), SIGSTOP); });
+        pcntl_alarm(1);
+        say($lock->held() ? 'held' : 'lost');
+    """
+    with run(script) as running, holdfast.sync.connect(cluster.url, cluster.api_key) as client:
+        (helper,) = paused_helpers(running, 1)
+        helper.suspend()  # This keeps the script inside its check until the alarm.
+        running.send("")
+        assert running.said() == "stopping"
+        helper.resume()
+        with client.lock(name, wait=PATIENCE_S):
+            running.process.send_signal(signal.SIGCONT)
+            assert running.said() == "lost"
+
+
 def test_script_keeps_its_lock_through_a_short_stop(run):
     script = "$holdfast->withLock(NAME, function () { pause(); sleep(8); }, ttlMs: 6000); say('kept');"
     with run(script) as running:
