@@ -129,7 +129,7 @@ def test_replaced_agent_leaves_a_reclaimed_lock_alone_when_it_resumes(service, a
         assert operator.try_lock(name) is None
 
 
-def test_replaced_agent_grants_nothing_on_an_old_connection_when_it_resumes(service, agent):
+def test_replaced_agent_sends_no_acquire_to_the_service_when_it_resumes(service, agent):
     """The next agent would have to reclaim such a grant, which would then stay busy after its release."""
     name = "replaced/unread"
     first = agent.client()
