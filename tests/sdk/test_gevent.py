@@ -140,8 +140,8 @@ holder = threading.Thread(target=hold)
 holder.start()
 has_lock.wait()
 with gevent.Timeout(0.01, False):
-    while holder.is_alive():  # The timeout fires in here, as it can in the SDK's own call.
-        pass
+    for _ in range(100_000):
+        holder.is_alive()  # The timeout fires in here, and Python 3.11 then marks the thread as stopped.
 gevent.sleep(2.5)  # The SDK checks the owners of dropped locks once a second.
 print(client.get("b").held)
 may_end.set()
@@ -156,5 +156,27 @@ async def test_timeout_in_a_check_of_its_thread_does_not_release_a_dropped_lock(
     try:
         output = await output_at(service.url, f"{PATCH}\nimport holdfast.sync\n{CREATE}{INTERRUPTED_CHECK}")
         assert output.split() == ["True", "True"]
+    finally:
+        await service.stop()
+
+
+ENDED_GREENLETS = """
+import gevent
+
+with client.lock("other", ttl=6) as other:
+    gevent.spawn(lambda: client.lock("b").acquire().held).get()
+    print(client.lock("b", wait=20).acquire().held)
+    gevent.spawn(lock.acquire).get()
+    print(lock.acquire(blocking=False), other.held)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", STARTS)
+async def test_greenlet_that_ends_releases_only_the_locks_that_it_has_dropped(start: str) -> None:
+    service = Service()
+    await service.start()
+    try:
+        assert (await output_at(service.url, STARTS[start] + ENDED_GREENLETS)).split() == ["True", "False", "True"]
     finally:
         await service.stop()

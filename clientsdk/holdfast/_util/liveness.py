@@ -1,20 +1,43 @@
-"""Checks whether a thread of the program has ended."""
+"""Finds out whether a thread or greenlet that owns a grant has ended, from a thread-local value that ends with it.
+
+``Thread.is_alive()`` cannot do that. Before Python 3.13, an exception inside it marks a running thread as stopped,
+and under gevent it yields to timeouts and signals. Since 3.13, it raises for a greenlet that has ended.
+"""
 
 from __future__ import annotations
 
 import threading
+import weakref
+from typing import Final
+
+_ATTRIBUTE: Final = "_holdfast_lifetime"
+
+
+class _Lifetime:
+    """A reference to a value that only the creating thread keeps."""
+
+    __slots__ = ("_local", "value_ref")
+
+    def __init__(self) -> None:
+        self._local = threading.local()  # A shared one could be from before gevent's patches, and ignore greenlets.
+        self._local.value = value = set[None]()
+        self.value_ref = weakref.ref(value)
+
+
+def watch_current_thread() -> threading.Thread:
+    """Return the calling thread, and let :func:`is_running` notice its end."""
+    thread = threading.current_thread()
+    lifetime = getattr(thread, _ATTRIBUTE, None)
+    if lifetime is None or lifetime.value_ref() is None:  # A thread of a C library may get new locals for each call.
+        setattr(thread, _ATTRIBUTE, _Lifetime())
+    return thread
 
 
 def is_running(thread: threading.Thread) -> bool:
-    """Return whether a thread that has started is still running.
-
-    Before Python 3.13, an exception inside ``is_alive()`` marks a running thread as stopped. A signal handler can raise
-    there, and so can a ``gevent.Timeout``, because that call yields. Only the list of threads then remains right.
-    """
-    if thread.is_alive():
-        return True
-    # The main thread stays in the list after its end.
-    return thread in threading.enumerate() and not (thread is threading.main_thread() and has_shutdown_begun())
+    """Return whether a result of :func:`watch_current_thread` is still running."""
+    if has_shutdown_begun() and thread is threading.main_thread():  # Its locals outlast it.
+        return thread.is_alive()
+    return getattr(thread, _ATTRIBUTE).value_ref() is not None
 
 
 def has_shutdown_begun() -> bool:

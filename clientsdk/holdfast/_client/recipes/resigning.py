@@ -99,7 +99,7 @@ class LateResignation:
         hold, core = self._hold, self._hold.core
         if hold.state is not HELD or core.closing:
             return
-        if _is_interrupted() or has_shutdown_begun():
+        if _is_interrupted() or _is_shutting_down():
             self._until_ms = core.clock() + hold.ttl_ms
         if core.clock() < self._until_ms and working_threads([self._leaving_thread]):
             core.after(POLL_S * 1000, self._poll)
@@ -203,3 +203,8 @@ def _stems_from_exit(error: object) -> bool:
         seen.add(id(error))
         error = error.__context__
     return False
+
+
+def _is_shutting_down() -> bool:
+    """Return whether the main thread has ended, and the interpreter waits for the other threads."""
+    return has_shutdown_begun() or not threading.main_thread().is_alive()
