@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 from contextvars import Context, copy_context
 
 import pytest
@@ -91,6 +92,24 @@ def test_job_gets_no_token_while_the_second_acquire_returns(holdfast_sync_sim, k
     with Interleaving(read_late, modules="holdfast._client.grant", event="return") as interleaving:
         lock.acquire()
     assert interleaving.has_acted
+    lock.release()
+
+
+@pytest.mark.parametrize("place", range(16))
+def test_job_gets_no_token_after_two_first_grants_at_the_same_time(holdfast_sync_sim, place):
+    def overtake():
+        other.start()
+        other.join(0.1)  # At some places, it waits for this thread.
+
+    lock = holdfast.sync.connect().lock("a", shared=True)
+    other = threading.Thread(target=lambda: lock.acquire().release())
+    with Interleaving(overtake, place, modules="holdfast._client.ownership.sharing", event="line") as interleaving:
+        lock.acquire()
+    if not interleaving.has_acted:
+        other.start()
+    other.join()
+    with pytest.raises(NotHeld):
+        in_thread(token_of, lock)
     lock.release()
 
 
