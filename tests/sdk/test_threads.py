@@ -573,3 +573,31 @@ async def test_first_acquire_that_times_out_is_cancelled_without_a_further_call(
             assert await other.lock("a").acquire(timeout=15)
     finally:
         await asyncio.to_thread(client.close)
+
+
+@pytest.mark.long
+async def test_thread_of_a_c_library_keeps_a_dropped_lock_between_its_callbacks(service: Service) -> None:
+    """Python discards the thread's locals after each callback. The destructor of a key serves as the second one."""
+    program = """
+import ctypes, time
+import holdfast.sync
+
+client, libc = holdfast.sync.connect(), ctypes.CDLL(None)
+key, thread = ctypes.c_ulong(), ctypes.c_ulong()
+callback = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
+
+@callback
+def first(_):
+    client.lock("a").acquire()
+    libc.pthread_setspecific(key, ctypes.c_void_p(1))
+
+@callback
+def second(_):
+    time.sleep(2.5)  # The SDK checks the owners of dropped locks once a second.
+    print(client.get("a").held)
+
+libc.pthread_key_create(ctypes.byref(key), second)
+libc.pthread_create(ctypes.byref(thread), None, first, None)
+libc.pthread_join(thread, None)
+"""
+    assert await output_at(service.url, program) == "True"

@@ -1,6 +1,6 @@
 """Finds out whether a thread or greenlet that owns a grant has ended, from a thread-local value that ends with it.
 
-``Thread.is_alive()`` cannot do that. Before Python 3.13, an exception inside it marks a running thread as stopped,
+``Thread.is_alive()`` alone cannot do that. Before Python 3.13, an exception inside it marks a running thread as stopped,
 and under gevent it yields to timeouts and signals. Since 3.13, it raises for a greenlet that has ended.
 """
 
@@ -16,19 +16,20 @@ _ATTRIBUTE: Final = "_holdfast_lifetime"
 class _Lifetime:
     """A reference to a value that only the creating thread keeps."""
 
-    __slots__ = ("_local", "value_ref")
+    __slots__ = ("_local", "is_greenlet", "value_ref")
 
     def __init__(self) -> None:
         self._local = threading.local()  # A shared one could be from before gevent's patches, and ignore greenlets.
         self._local.value = value = set[None]()
         self.value_ref = weakref.ref(value)
+        self.is_greenlet = type(self._local).__module__.startswith("gevent")
 
 
 def watch_current_thread() -> threading.Thread:
     """Return the calling thread, and let :func:`is_running` notice its end."""
     thread = threading.current_thread()
     lifetime = getattr(thread, _ATTRIBUTE, None)
-    if lifetime is None or lifetime.value_ref() is None:  # A thread of a C library may get new locals for each call.
+    if lifetime is None or lifetime.value_ref() is None:  # Python can reuse the object for a thread with the same id.
         setattr(thread, _ATTRIBUTE, _Lifetime())
     return thread
 
@@ -37,7 +38,9 @@ def is_running(thread: threading.Thread) -> bool:
     """Return whether a result of :func:`watch_current_thread` is still running."""
     if has_shutdown_begun() and thread is threading.main_thread():  # Its locals outlast it.
         return thread.is_alive()
-    return getattr(thread, _ATTRIBUTE).value_ref() is not None
+    lifetime: _Lifetime = getattr(thread, _ATTRIBUTE)
+    # The thread of a C library outlasts its locals, which may end with each of its callbacks.
+    return lifetime.value_ref() is not None or (not lifetime.is_greenlet and thread.is_alive())
 
 
 def has_shutdown_begun() -> bool:
