@@ -65,8 +65,10 @@ class ReentrantLock(Nesting, Lock):
 
     def release(self) -> None:
         """End the latest acquire, and release the lock if that was the outermost one."""
-        acquire, grant = self._acquires.acquire_to_release()
-        self._ownership.check_may_end(grant.record, self._ownership.failed_caller())
+        self._follow_client()
+        with self._ownership.mutex:  # During a hand-over, the grant is still listed here but has no owner.
+            acquire, grant = self._acquires.acquire_to_release()
+            self._ownership.check_may_end(grant.record, self._ownership.failed_caller())
         if self._remove_acquire(acquire, grant, is_release=True):
             grant.lock.release()
         elif not grant.record.is_valid:

@@ -7,7 +7,7 @@ import contextlib
 import gc
 import itertools
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -359,3 +359,24 @@ with holdfast.sync.connect() as client, client.lock("a") as lock:
     print(gevent.spawn(lock.owned).get())
 """
     assert await output_at(service.url, program) == "False False False\nTrue"
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_release_of_a_failed_caller_raises_during_a_hand_over(holdfast_sync_sim, kind):
+    def start_hand_over():
+        handing.append(holder.submit(lock.hand_over))
+        wait(handing, 0.01)  # At some places, it waits for this thread.
+
+    client = holdfast.sync.connect()
+    for place in itertools.count():
+        lock, handing = LOCKS[kind](client), []
+        with ThreadPoolExecutor(1) as holder:
+            holder.submit(lock.acquire).result()
+            with contextlib.suppress(holdfast.AlreadyHeld):  # A session refuses at once.
+                assert not lock.acquire(blocking=False)
+            with Interleaving(start_hand_over, place, event="return"), pytest.raises(holdfast.NotHeld):
+                lock.release()
+            handed = handing[0].result() if handing else holder.submit(lock.hand_over).result()
+        handed.release()
+        if not handing:
+            return
