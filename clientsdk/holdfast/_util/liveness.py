@@ -1,7 +1,7 @@
 """Finds out whether a thread or greenlet that owns a grant has ended, from a thread-local value that ends with it.
 
-``Thread.is_alive()`` alone cannot do that. Before Python 3.13, an exception inside it marks a running thread as stopped,
-and under gevent it yields to timeouts and signals. Since 3.13, it raises for a greenlet that has ended.
+``Thread.is_alive()`` alone cannot do that. Before Python 3.13, an exception inside it marks a running thread as
+stopped, and under gevent it yields to timeouts and signals. Since 3.13, it raises for a greenlet that has ended.
 """
 
 from __future__ import annotations
