@@ -39,12 +39,15 @@ def failures(results: Results) -> str:
 LEVEL: dict[str, tuple[str, str, Curve]] = {
     "cache that fills in the first half": ("router", "memory", lambda count: min(count, 50_000) / 100),
     "sawtooth": ("router", "memory", lambda count: 100 + count % 15_000 / 2000),
+    "peaks that scatter": ("router", "memory", lambda count: {50_000: 194, 85_000: 206, 100_000: 206}.get(count, 200)),
     "threads that come and go": ("node 1", "threads", lambda count: 3 + count % 3),
 }
 GROWING: dict[str, tuple[str, str, Curve]] = {
     "120 bytes for each connection": ("router", "memory", lambda count: 4000 + count * 120 / 2**20),
     "leak that begins late": ("agent", "memory", lambda count: max(count - 85_000, 0) / 1000),
     "leak into memory that was free": ("router", "live", lambda count: 80 + count / 5000),
+    "fragmentation": ("node 1", "pinned", lambda count: 100 + count / 2000),
+    "leak below scattered peaks": ("router", "memory", lambda count: count / 3000 + count % 15_000 / 1000),
     "one export in each round": ("node 2", "memory", lambda count: 3 * count / 5000),
     "one descriptor in each round": ("router", "descriptors", lambda count: count // 5000),
     "one thread in each round": ("recorder 1", "threads", lambda count: count // 5000),
@@ -92,4 +95,7 @@ def test_short_run_serves_every_use_and_fails_for_its_length(tmp_path: Path) -> 
     assert results.troubles == []
     assert results.rounds[-1].served.keys() == set(map(" ".join, USES))
     assert {"router", "node 3", "recorder 3", "agent"} <= results.rounds[-1].used.keys()
-    assert all(0 < each.live < each.memory and each.types for each in results.rounds[-1].used.values())
+    assert all(
+        0 < each.live < each.memory and 0 < each.pinned < each.memory and each.types
+        for each in results.rounds[-1].used.values()
+    )

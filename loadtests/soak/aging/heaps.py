@@ -16,6 +16,7 @@ class Heap(msgspec.Struct):
     """The allocated memory of a process, in bytes."""
 
     live: int
+    pinned: int
     garbage: int
     types: dict[str, int]
     """The size of the live Python objects of each type, if it was requested."""

@@ -134,7 +134,8 @@ class _Aging:
         used = {}
         for name, process in self._processes.items():
             counts = _take_peak_bytes(process) / MIB, process.num_fds(), process.num_threads()
-            used[name] = Usage(*counts, heaps[name].live / MIB, heaps[name].garbage / MIB, heaps[name].types)
+            heap = heaps[name]
+            used[name] = Usage(*counts, heap.live / MIB, heap.pinned / MIB, heap.garbage / MIB, heap.types)
         self._results.exports = self._collector.exports
         self._results.rounds.append(Round(time.time(), served, used))
         sizes = ", ".join(f"{name} {each.memory:.1f}/{each.descriptors}/{each.threads}" for name, each in used.items())

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from statistics import linear_regression
+from math import sqrt
+from statistics import linear_regression, pvariance
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,7 +21,13 @@ CONNECTIONS_MIN: Final = 100_000
 FAILED_RATIO_MAX: Final = 0.01
 """The fraction of each use that may fail. The callers do not retry, not even during an election."""
 MIB_PER_CONNECTION_MAX: Final = 1 / 10_000
-KINDS: Final = {"memory": "memory", "live": "memory", "descriptors": "descriptors", "threads": "threads"}
+KINDS: Final = {
+    "memory": "memory",
+    "live": "memory",
+    "pinned": "memory",
+    "descriptors": "descriptors",
+    "threads": "threads",
+}
 """The fields of `Usage` that are checked, each with the kind of allowance that it gets."""
 COUNT_RISE_MAX: Final = 3
 """The allowed rise of descriptors and of threads."""
@@ -42,6 +49,8 @@ class Usage(msgspec.Struct):
     threads: int
     live: float = 0.0
     """The MiB that are still allocated at rest after a full garbage collection."""
+    pinned: float = 0.0
+    """The MiB of the resident pages that the allocators then cannot return, which includes their fragmentation."""
     garbage: float = 0.0
     """The MiB that this collection freed."""
     types: dict[str, int] = {}
@@ -146,7 +155,16 @@ def rises(rounds: Sequence[Round]) -> Iterator[Rise]:
             values = [getattr(each.used[process], resource) for each in half]
             allowed = span * MIB_PER_CONNECTION_MAX if kind == "memory" else COUNT_RISE_MAX
             allowed += bounded.get((process.split()[0], kind), 0)
+            if resource == "memory":  # A peak depends on which exports, scrapes and snapshots happen to coincide.
+                allowed += 2 * _slope_error(counts, values) * span
             yield Rise(process, resource, values[-1], linear_regression(counts, values).slope * span, allowed)
+
+
+def _slope_error(counts: Sequence[int], values: Sequence[float]) -> float:
+    """Return the standard error of the slope of the line that best fits the values."""
+    slope = linear_regression(counts, values).slope
+    residuals = [value - slope * count for count, value in zip(counts, values, strict=True)]
+    return sqrt(pvariance(residuals) / pvariance(counts) / max(len(counts) - 2, 1))
 
 
 def _recent_clients(rounds: Sequence[Round], at_s: float) -> int:

@@ -7,6 +7,7 @@ frees too little still shows in its resident size.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import json
 import os
@@ -30,6 +31,12 @@ def allocated_bytes() -> int:
     sys._debugmallocstats()
     (small,) = re.findall(rb"# bytes in allocated blocks\s*=\s*([\d,]+)", os.pread(2, 1 << 20, 0))
     return int(small.replace(b",", b"")) + heap_size().malloc_bytes
+
+
+def pinned_bytes() -> int:
+    """Return the resident private memory, after the C library has returned all the pages that it can."""
+    ctypes.CDLL(None).malloc_trim(0)
+    return 1024 * int(Path("/proc/self/smaps_rollup").read_text().partition("Anonymous:")[2].split()[0])
 
 
 def bytes_by_type() -> Counter[str]:
@@ -62,9 +69,10 @@ def report(connection: socket.socket) -> None:
     with_garbage = allocated_bytes()
     gc.unfreeze()
     gc.collect()
-    live = allocated_bytes()
+    live, pinned = allocated_bytes(), pinned_bytes()
     types = bytes_by_type() if connection.recv(1) == b"1" else {}
-    connection.sendall(json.dumps({"live": live, "garbage": with_garbage - live, "types": types}).encode())
+    heap = {"live": live, "pinned": pinned, "garbage": with_garbage - live, "types": types}
+    connection.sendall(json.dumps(heap).encode())
 
 
 def serve(path: Path) -> None:
