@@ -21,6 +21,7 @@ import msgspec
 from holdfast_common.protocol import changes, usage
 from holdfast_common.protocol.frames import ENDED_BY_OWNER, Kind, OperationBatch, Options, Reason, Stamped, encode
 from holdfast_common.protocol.levels import (
+    CALL_COUNTS_LEVEL,
     NEWEST,
     OLDEST,
     POOLS_AND_KEY_EXPIRY_LEVEL,
@@ -232,7 +233,12 @@ def report_of(rng: Random, machine: MetaMachine, number: int) -> bytes:
             )
             for key in [*(key.id for key in tenant.keys), f"revoked{rng.randrange(20)}"]
         ]
-        parts.append(usage.TenantReport(tenant.number if rng.random() < 0.9 else 999, rng.randrange(1000), keys))
+        fields = (tenant.number if rng.random() < 0.9 else 999, rng.randrange(1000), keys)
+        if machine.level >= CALL_COUNTS_LEVEL and rng.random() < 0.5:
+            refused = {each.key: tuple(rng.randrange(3) for _ in usage.QUOTA_CAUSES) for each in keys}
+            parts.append(usage.CallTenantReport(*fields, quota_refusals=refused))
+        else:
+            parts.append(usage.TenantReport(*fields))
     return encode(usage.RouterReport(f"router-{rng.randrange(3)}", rng.choice([number, number, number // 2]), parts))
 
 

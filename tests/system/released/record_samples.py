@@ -71,11 +71,13 @@ from .samples import (
     PREFIXES,
     RESTORE_OPTIONS,
     SAMPLES,
+    SCHEDULED_JOB,
     audit_numbers,
     contents,
     has_restriction,
     initialized,
     named,
+    refused_sessions,
     reserved_ports,
     rows,
     running,
@@ -201,6 +203,30 @@ async def change_tenants(cluster: LocalCluster) -> str:
         key = (await admin.create_tenant("paused")).api_key
         await admin.suspend_tenant("paused", reason="unpaid bill")
     return key
+
+
+async def cause_refusal(cluster: LocalCluster) -> str:
+    """Create a tenant, and wait until its usage has a call that a quota has refused. Return its API key."""
+    async with cluster.admin() as admin:
+        key = (await admin.create_tenant("limited", sessions=0)).api_key
+        async with holdfast.connect(cluster.url, key, timeout=60) as client:
+            with pytest.raises(holdfast.QuotaExceeded):
+                async with client.session() as session, session.lock("refused"):
+                    pass
+
+        async def is_counted() -> bool:
+            return await refused_sessions(admin) == 1
+
+        await until(is_counted, 60, interval_s=1)
+    return key
+
+
+def run_scheduled_job(url: str, key: str) -> None:
+    with (
+        holdfast.sync.connect(url, key, timeout=60) as client,
+        client.once(SCHEDULED_JOB, schedule="@yearly", timezone="Europe/Berlin"),
+    ):
+        pass
 
 
 def cause_incidents(cluster: LocalCluster, key: str) -> None:
@@ -397,6 +423,8 @@ def record() -> None:
         keys["paused"] = asyncio.run(change_tenants(cluster))
         asyncio.run(cause_downtime(cluster, keys["shop"]))
         cause_incidents(cluster, keys["shop"])
+        keys["limited"] = asyncio.run(cause_refusal(cluster))
+        run_scheduled_job(cluster.url, keys["shop"])
         expected = {"keys": keys, "agent": reload_agent(cluster), "voters": asyncio.run(voters_of(cluster))}
         command("backup", "cluster.backup", **cluster.environment)
         expected["cluster"] = asyncio.run(contents(cluster.url, keys))

@@ -26,7 +26,7 @@ from tests.support.polling import wait_until
 from ..integration.running import HOLDFAST
 
 SAMPLES = Path(__file__).with_name("samples")
-RELEASES = ("0.1.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0")
+RELEASES = ("0.1.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
 WITH_SLOT_MOVES = RELEASES[RELEASES.index("0.5.0") :]
 """The releases that move slots and take backups. Only they have files in ``SAMPLES``."""
 BELOW_SERVING_LEVEL = RELEASES[: RELEASES.index("0.9.0")]
@@ -47,6 +47,8 @@ LONE_NODE = f"127.0.0.1:{PORTS[-1]}"
 """The address of the first node in each sample cluster that has only one machine."""
 FURTHER_PORTS = [PORTS[-1] + port_offset(process) for process in (2, 3)]
 """The ports of that machine's further processes."""
+SCHEDULED_JOB = "jobs/scheduled"
+"""The name of a job with a cron schedule, which the samples have from 0.12.0 on."""
 PAUSED_NAMES = ["{large}/0", "{large}/rejected"]
 """A name that was offered before its tenant was paused, and one whose acquire the pause has rejected."""
 
@@ -135,6 +137,11 @@ async def rows(url: str, key: str, names: list[str]) -> dict[str, Any]:
     return json.loads(msgspec.json.encode(found))
 
 
+async def refused_sessions(admin: holdfast.admin.Admin) -> int:
+    """Return the number of sessions that the quota of the tenant ``limited`` has refused."""
+    return (await anext(admin.usage("limited"))).refusals.get("sessions", 0)
+
+
 async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
     """Return everything that a sample cluster stores and that does not depend on the time, as JSON values."""
     found = await rows(url, keys["shop"], NAMES)
@@ -159,6 +166,9 @@ async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
             found["endings"] = {
                 name: [past.reason for past in (await admin.history(name, "shop")).past] for name in LOST_NAMES
             }
+        if "limited" in keys:  # The samples have the following from 0.12.0 on.
+            found |= await rows(url, keys["shop"], [SCHEDULED_JOB])
+            found["refused"] = await refused_sessions(admin)
     return json.loads(msgspec.json.encode(found))
 
 
