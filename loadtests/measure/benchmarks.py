@@ -54,7 +54,7 @@ def unpack_last_release() -> None:
 
 ROUTINE = {
     "bench": Benchmark(2.5, "loadtests.bench --seconds 2.5 --repetitions 5"),
-    "steady": Benchmark(5.7, "loadtests.steady --turns 4 --seconds 2.5 --warm-up 0.5"),
+    "steady": Benchmark(7, "loadtests.steady --turns 5 --seconds 2.5 --warm-up 0.5"),
     "requests": Benchmark(0.8, "loadtests.steady.requests"),
     "keepalives": Benchmark(2.2, "loadtests.keepalives"),
     "layouts": Benchmark(1.4, "loadtests.capacity.check"),
@@ -64,9 +64,9 @@ ROUTINE = {
         require_peers,
     ),
     "compare": Benchmark(
-        7,
+        12,
         "loadtests.compare --peers holdfast redis etcd zookeeper postgresql --concurrency --alone "
-        "--seconds 1.25 --warm-up 0.5 --repetitions 2 --kills 2 --stops 2",
+        "--seconds 1.25 --warm-up 0.5 --repetitions 5 --kills 1 --stops 1",
         require_peers,
     ),
     "processes": Benchmark(
@@ -75,14 +75,14 @@ ROUTINE = {
         "--warm-up 0.5",
         require_peers,
     ),
-    "failover": Benchmark(4, "tests.chaos.failover --rounds 4 --fault kill term all stop both"),
+    "failover": Benchmark(5, "tests.chaos.failover --rounds 5 --fault kill term all stop both"),
     "distance": Benchmark(2.5, "loadtests.distance --round-trips 30 150", require_peers),
     "nodes": Benchmark(9, "loadtests.scale nodes --seconds 4 --repetitions 5"),
     "pools": Benchmark(2, "loadtests.scale pools --levels 1 4 --seconds 5"),
     "links": Benchmark(2, "loadtests.scale links --routers 1 16 --seconds 8"),
     "rows": Benchmark(0.2, "loadtests.scale rows"),
     "fleet-load": Benchmark(1.8, "loadtests.locust.run --scenario fleet --tls --seconds 32"),
-    "saturation": Benchmark(0.6, "loadtests.scale saturation"),
+    "saturation": Benchmark(1, "loadtests.scale saturation"),
 }
 ON_REQUEST = {
     "restart": Benchmark(5, "loadtests.scale restart --etcd", require_etcd),

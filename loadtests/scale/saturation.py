@@ -26,7 +26,7 @@ from holdfast_common.protocol.messages import Hello, Msg, Role
 from holdfast_common.protocol.stream import HEADER_BYTES, open_socket, pack
 from loadtests.harness.cpu import CpuMeter, pinned, with_children
 from loadtests.harness.local_agent import local_agent
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import columns_with_spans, numbers, table_of
 from loadtests.harness.workers import RunFailed
 from loadtests.locust.fleet_mix import MIX, NAMES
 
@@ -46,17 +46,18 @@ Caller = Generator[bytes, bytes, None]
 
 
 class Saturation(msgspec.Struct, frozen=True):
-    """The operations per second of each load, and the cores that the agent, the router and the nodes used."""
+    """The samples of each load: the operations per second, and the cores of the agent, the router and the nodes."""
 
     processes: int
-    loads: dict[str, tuple[float, list[float]]]
+    loads: dict[str, list[tuple[float, list[float]]]]
 
     @property
     def table(self) -> Table:
         table = table_of(f"One saturated agent with {self.processes} callers", ["load"])
         numbers(table, ["operations/s", "cores of the agent", "CPU µs: agent", "router", "nodes"])
-        for load, (rate, cores) in self.loads.items():
-            table.add_row(load, f"{rate:,.0f}", f"{cores[0]:.2f}", *(f"{1e6 * each / rate:.1f}" for each in cores))
+        for load, samples in self.loads.items():
+            rows = [(rate, cores[0], *(1e6 * each / rate for each in cores)) for rate, cores in samples]
+            table.add_row(load, *columns_with_spans(rows, (0, 2, 1, 1, 1)))
         return table
 
 
@@ -93,9 +94,9 @@ def _rate(callers: Mapping[int, tuple[socket.socket, Caller]], seconds: float) -
     return done / took_s
 
 
-def saturation(cluster: LocalCluster, processes: int, seconds: float) -> Saturation:
-    """Run each load against a new agent, after a warm-up of half the time."""
-    usual, loads = os.sched_getaffinity(0), {}
+def saturation(cluster: LocalCluster, processes: int, seconds: float, repetitions: int) -> Saturation:
+    """Run each load against a new agent, after a warm-up of one sample's length."""
+    usual, loads = os.sched_getaffinity(0), {load: [] for load in LOADS}
     own, nodes = {min(usual)}, with_children(node.pid for node in cluster.nodes.values())
     others = dict.fromkeys([os.getpid(), cluster.router.pid, *nodes], usual - own or own)
     for load, mix in LOADS.items():
@@ -107,7 +108,8 @@ def saturation(cluster: LocalCluster, processes: int, seconds: float) -> Saturat
                 stream.sendall(next(caller))
                 stream.setblocking(False)
                 callers[stream.fileno()] = stream, caller
-            _rate(callers, seconds / 2)
-            meters = [CpuMeter(pids) for pids in ([agent.pid], [cluster.router.pid], nodes)]
-            loads[load] = _rate(callers, seconds), [meter.cores() for meter in meters]
+            _rate(callers, seconds)
+            for _ in range(repetitions):
+                meters = [CpuMeter(pids) for pids in ([agent.pid], [cluster.router.pid], nodes)]
+                loads[load].append((_rate(callers, seconds), [meter.cores() for meter in meters]))
     return Saturation(processes, loads)

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from rich.table import Table
 
-from loadtests.harness.tables import Recorded, numbers, table_of
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import Recorded, number_in, numbers, table_of, with_span
 
 from .cases import Case, Interface
 from .lines import Tally
@@ -98,13 +99,14 @@ def _case_cells(groups: int, case: Case) -> list[str]:
 def cost_table(turns: Turns, title: str = TITLE) -> Table:
     held = statistics.median(turn.held for each in turns.values() for turn in each)
     table = _case_table(f"{title} on three nodes that hold {round(held, -3):,.0f} locks")
-    numbers(table, SIZE_COLUMNS, CPU_COLUMNS, ("p50 ms", "p99 ms", "rejected"))
+    numbers(table, SIZE_COLUMNS, CPU_COLUMNS, ("servers, by turn", "p50 ms", "p99 ms", "rejected"))
     for (groups, case), each in turns.items():
         means = Measured.of(case, groups, each)[2:]
         table.add_row(
             *_case_cells(groups, case),
             *(f"{size:.2f}" for size in means[: len(SIZE_COLUMNS)]),
             *(f"{used_us:,.1f}" if used_us else "" for used_us in means[len(SIZE_COLUMNS) :]),
+            with_span(Spread.of(Measured.of(case, groups, [turn]).servers_us for turn in each)),
             *(f"{1e3 * latency_s(each, percent):.1f}" for percent in (50, 99)),
             f"{sum(turn.tally.rejected for turn in each):,}",
         )
@@ -115,7 +117,7 @@ def measured_in(table: Recorded) -> list[Measured]:
     """Return the rows of a recorded :func:`cost_table`."""
     found = []
     for interface, waiters, *cells in table.rows:
-        values = dict(zip(table.columns[2:], (float(cell.replace(",", "") or 0) for cell in cells), strict=True))
+        values = dict(zip(table.columns[2:], (number_in(cell or "0") for cell in cells), strict=True))
         groups, routers, rate, at_once = (int(values[column]) for column in CASE_COLUMNS)
         is_split = at_once > 1 and values["per batch"] == 1
         case = Case(rate, at_once, waiters == "yes", Interface(interface), routers, is_split)
