@@ -30,7 +30,8 @@ def lock_with_telemetry() -> int:
         with client.lock("application") as lock:
             token = lock.token
             assert client.get("application").holders[0].token == token
-        client.once("billing", schedule="0 6 * * mon-fri", timezone="Europe/Berlin").acquire().done()
+        job = f"billing/{token}"  # The program runs several times on the same data.
+        client.once(job, schedule="0 6 * * mon-fri", timezone="Europe/Berlin").acquire().done()
         (resource,) = reader.get_metrics_data().resource_metrics
     assert any(each.name.startswith("holdfast.client.") for scope in resource.scope_metrics for each in scope.metrics)
     assert any(span.parent == parent.get_span_context() for span in exporter.get_finished_spans())

@@ -41,7 +41,8 @@ def test_documented_git_command_installs_sdk_and_printed_hint_adds_command_line(
     (pinned,) = re.findall(r"(?m)^pip install .+git\+.+", (ROOT / "docs/guide/install.md").read_text())
     run_documented(fresh, re.sub(r"\[cli]|@\w+", "", pinned))  # Only the SDK, and from today's commit.
     refusal = fresh.run("sh", "-c", f"! {fresh.bin}/holdfast --help 2>&1")
-    fresh.run("sh", "-c", refusal.partition("needs more packages: ")[2])
+    clone = copy_checkout(tmp_path / "clone")
+    run_documented(fresh, f"cd '{clone}'\n" + refusal.partition("needs more packages: ")[2])
     assert "Usage" in fresh.run(fresh.bin / "holdfast", "--help")
 
 
