@@ -67,8 +67,9 @@ SELECTED_ROWS = {
 }
 """A column, and its cells in the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
 NOTES = {
-    ("aging", "0ee4e7945586"): "Only peaks of resident memory rose too much, while the live memory stayed level. "
-    "The simulator ran beside it at a low priority.",
+    ("aging", "f1bde6fd6fa8"): "Of the router's 5.3 MiB, only 1.0 are live objects. The rest is fragmentation within "
+    "the memory that it needs at each peak. Other tests ran beside it.",
+    ("soak", "f1bde6fd6fa8"): "Other tests ran beside it at a low priority.",
     ("keepalives", "313aa5b0ceef"): "The cluster had 9 groups.",
     ("overload", "f5999712338d"): "The cluster had 15 groups.",
 }
