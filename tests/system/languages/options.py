@@ -66,7 +66,7 @@ class OptionTests:
         def lose_first_response(connection, data, *, is_request):
             if is_request:
                 sent.extend(data)
-            else:
+            elif connection not in proxy.connections[:2]:  # The retry is rejected when the cleanup replaces it.
                 codes.extend(re.findall(rb'"code":"([\w-]+)', data))
             return not is_request and connection is proxy.connections[0]
 
@@ -84,7 +84,7 @@ class OptionTests:
                 wait_until(lambda: len(bodies()) >= 2, "the retry", PATIENCE_S)
                 waiter.send("")
                 wait_until(lambda: codes, "the response to the cleanup", PATIENCE_S)
-        assert codes == [b"lock-timeout"]
+        assert codes == [b"lock-timeout"], codes
         assert "wait_ms" not in bodies()[-1]
         for body in bodies():
             assert [str(body[field]) for field in ("name", "mode", "permits", "capacity", "metadata")] == options
