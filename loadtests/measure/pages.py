@@ -70,7 +70,7 @@ NOTES = {
     ("aging", "f1bde6fd6fa8"): "Of the router's 5.3 MiB, only 1.0 are live objects. The rest is fragmentation within "
     "the memory that it needs at each peak. Other tests ran beside it.",
     ("soak", "f1bde6fd6fa8"): "Other tests ran beside it at a low priority.",
-    ("layouts", "57bdc2eac880"): "The machine was getting slower: ten minutes earlier, the errors were -12 % and +1 %.",
+    ("layouts", "57bdc2eac880"): "The machine was slower than during the fit.",
     ("memory", "f1bde6fd6fa8"): "Other tests ran beside it.",
     ("overload", "f5999712338d"): "The cluster had 15 groups.",
 }
