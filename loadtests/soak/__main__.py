@@ -99,14 +99,13 @@ def judge(out: Path) -> bool:
 
 def _memory_table(results: aging.Results) -> Table:
     table = table_of("Memory in the second half of the run, in MiB", ["process"])
-    numbers(table, ["live: last", "rise", "pinned: last", "rise", "allowed rise"])
-    numbers(table, ["peak: last", "rise", "allowed rise", "most garbage"])
+    numbers(table, ["live: last", "rise", "pinned: last", "rise", "peak: last", "rise", "allowed rise", "most garbage"])
     rises = {(each.process, each.resource): each for each in aging.rises(results.rounds)}
     for process in dict.fromkeys(process for process, _ in rises):
         live, pinned, peak = (rises[process, resource] for resource in ("live", "pinned", "memory"))
         garbage = max(each.used[process].garbage for each in aging.second_half(results.rounds))
-        values = live.last, live.rise, pinned.last, pinned.rise, pinned.allowed, peak.last, peak.rise, peak.allowed
-        table.add_row(process, *(f"{value:z,.1f}" for value in (*values, garbage)))
+        values = live.last, live.rise, pinned.last, pinned.rise, peak.last, peak.rise, live.allowed, garbage
+        table.add_row(process, *(f"{value:z,.1f}" for value in values))
     return table
 
 

@@ -39,7 +39,6 @@ def failures(results: Results) -> str:
 LEVEL: dict[str, tuple[str, str, Curve]] = {
     "cache that fills in the first half": ("router", "memory", lambda count: min(count, 50_000) / 100),
     "sawtooth": ("router", "memory", lambda count: 100 + count % 15_000 / 2000),
-    "peaks that scatter": ("router", "memory", lambda count: {50_000: 194, 85_000: 206, 100_000: 206}.get(count, 200)),
     "threads that come and go": ("node 1", "threads", lambda count: 3 + count % 3),
 }
 GROWING: dict[str, tuple[str, str, Curve]] = {

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from math import sqrt
-from statistics import linear_regression, pvariance
+from statistics import linear_regression
 from typing import Final, NamedTuple
 
 import msgspec
@@ -155,16 +154,7 @@ def rises(rounds: Sequence[Round]) -> Iterator[Rise]:
             values = [getattr(each.used[process], resource) for each in half]
             allowed = span * MIB_PER_CONNECTION_MAX if kind == "memory" else COUNT_RISE_MAX
             allowed += bounded.get((process.split()[0], kind), 0)
-            if resource == "memory":  # A peak depends on which exports, scrapes and snapshots happen to coincide.
-                allowed += 2 * _slope_error(counts, values) * span
             yield Rise(process, resource, values[-1], linear_regression(counts, values).slope * span, allowed)
-
-
-def _slope_error(counts: Sequence[int], values: Sequence[float]) -> float:
-    """Return the standard error of the slope of the line that best fits the values."""
-    slope = linear_regression(counts, values).slope
-    residuals = [value - slope * count for count, value in zip(counts, values, strict=True)]
-    return sqrt(pvariance(residuals) / pvariance(counts) / max(len(counts) - 2, 1))
 
 
 def _recent_clients(rounds: Sequence[Round], at_s: float) -> int:
