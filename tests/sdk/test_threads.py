@@ -601,3 +601,33 @@ libc.pthread_create(ctypes.byref(thread), None, first, None)
 libc.pthread_join(thread, None)
 """
     assert await output_at(service.url, program) == "True"
+
+
+@pytest.mark.long
+async def test_child_can_use_a_lock_for_which_the_parents_foreign_threads_contend(service: Service) -> None:
+    program = """
+import _thread, os, queue, time, warnings
+import holdfast.sync
+
+def work():
+    lock.acquire()
+    stop.get()
+    lock.release()
+    done.put(None)
+
+warnings.simplefilter("ignore", DeprecationWarning)
+client, stop, done = holdfast.sync.connect(), queue.Queue(), queue.Queue()
+lock = client.lock("a")
+for _ in range(2):
+    _thread.start_new_thread(work, ())
+while not client.get("a").waiters:
+    time.sleep(0.01)
+if not (pid := os.fork()):
+    print(lock.acquire(blocking=False), flush=True)
+    os._exit(0)
+os.waitpid(pid, 0)
+for _ in range(2):
+    stop.put(None)
+    done.get()
+"""
+    assert await output_at(service.url, program) == "False"
