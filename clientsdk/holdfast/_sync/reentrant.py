@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -9,6 +10,7 @@ from typing import Self
 from holdfast._client.nesting import Nesting
 from holdfast._client.ownership import CallPath, NestedAcquire, ReentrantGrant, ThreadNesting
 from holdfast._util.blocks import detect_skipped_exit, watch_block
+from holdfast.errors import HoldfastError
 
 from .lock import Lock
 
@@ -65,14 +67,33 @@ class ReentrantLock(Nesting, Lock):
 
     def release(self) -> None:
         """End the latest acquire, and release the lock if that was the outermost one."""
+        found = None
+        try:
+            acquire, grant = found = self._find_to_release()
+            if self._remove_acquire(acquire, grant, is_release=True):
+                grant.lock.release()
+            elif not grant.record.is_valid:
+                raise grant.record.not_held_error()
+        except HoldfastError:
+            raise
+        except BaseException:  # Interrupting this call does not cancel the release.
+            with suppress(HoldfastError):
+                acquire, grant = found or self._find_to_release()
+                self._remove_acquire(acquire, grant, is_release=True)
+                if not grant.acquires:
+                    grant.record.holder.abandon(grant.record)
+            raise
+
+    def _find_to_release(self) -> tuple[NestedAcquire, ReentrantGrant]:
+        # Only a failed caller takes the mutex. A signal handler may have interrupted a call that has the table's mutex,
+        # and would take the two in the wrong order.
+        if (failed_caller := self._ownership.failed_caller()) is None:
+            return self._acquires.acquire_to_release()
         self._follow_client()
         with self._ownership.mutex:  # During a hand-over, the grant is still listed here but has no owner.
             acquire, grant = self._acquires.acquire_to_release()
-            self._ownership.check_may_end(grant.record, self._ownership.failed_caller())
-        if self._remove_acquire(acquire, grant, is_release=True):
-            grant.lock.release()
-        elif not grant.record.is_valid:
-            raise grant.record.not_held_error()
+            self._ownership.check_may_end(grant.record, failed_caller)
+        return acquire, grant
 
     def __enter__(self) -> Self:
         acquire = NestedAcquire(self._callbacks, True, statement=watch_block(self))

@@ -41,6 +41,23 @@ def test_interrupted_release_frees_a_lock_that_was_handed_over(holdfast_sync_sim
         assert not lock.locked()
 
 
+@pytest.mark.parametrize("levels", [1, 2])
+def test_interrupted_release_of_a_reentrant_lock_ends_exactly_one_acquire(holdfast_sync_sim, levels):
+    client = holdfast.sync.connect()
+    for interleaving in interleavings(interrupt, ("holdfast._client.nesting", *LOCK_MODULES)):
+        lock = client.lock("a", reentrant=True)
+        for _ in range(levels):
+            lock.acquire()
+        with contextlib.suppress(TimeoutError):
+            call_under(interleaving, lock.release)
+        for _ in range(levels - 1):
+            holdfast_sync_sim.advance()
+            assert lock.owned()
+            lock.release()
+        holdfast_sync_sim.advance()
+        assert not lock.locked()
+
+
 def test_interrupted_late_release_spares_the_next_holder(holdfast_sync_sim):
     client = holdfast.sync.connect()
     for interleaving in interleavings(interrupt):
@@ -77,6 +94,29 @@ def test_signal_handler_in_a_reentrant_lock_does_not_block_other_locks(holdfast_
     for interleaving in interleavings(wait_for_another_thread):
         with interleaving:
             assert not lock.held
+
+
+def test_signal_handler_can_release_a_reentrant_lock_that_another_thread_is_releasing(holdfast_sync_sim):
+    def release_in_both_threads():
+        other.start()
+        other.join(0.01)  # At some places, it waits for this thread.
+        lock.release()
+
+    def read_with_handler():
+        lock.acquire().acquire().acquire()
+        with interleaving:
+            assert lock.held
+
+    for interleaving in interleavings(release_in_both_threads):
+        lock = holdfast.sync.connect().lock("a", reentrant=True)
+        other, reader = (threading.Thread(target=work, daemon=True) for work in (lock.release, read_with_handler))
+        reader.start()
+        reader.join(30)
+        assert not reader.is_alive()
+        if interleaving.has_acted:
+            other.join()
+            lock.release()
+            assert not lock.locked()
 
 
 @pytest.mark.long
