@@ -10,7 +10,7 @@ from typing import Self
 from holdfast._client.nesting import Nesting
 from holdfast._client.ownership import CallPath, NestedAcquire, ReentrantGrant, ThreadNesting
 from holdfast._util.blocks import detect_skipped_exit, watch_block
-from holdfast.errors import HoldfastError
+from holdfast.errors import HoldfastError, NotHeld
 
 from .lock import Lock
 
@@ -79,20 +79,21 @@ class ReentrantLock(Nesting, Lock):
         except BaseException:  # Interrupting this call does not cancel the release.
             with suppress(HoldfastError):
                 acquire, grant = found or self._find_to_release()
-                self._remove_acquire(acquire, grant, is_release=True)
-                if not grant.acquires:
-                    grant.record.holder.abandon(grant.record)
+                # A signal handler may have released the lock itself, so that the search finds the next holder.
+                if found or grant.owner in (None, self._acquires.current_owner()):
+                    self._remove_acquire(acquire, grant, is_release=True)
+                    if not grant.acquires:
+                        grant.record.holder.abandon(grant.record)
             raise
 
     def _find_to_release(self) -> tuple[NestedAcquire, ReentrantGrant]:
-        # Only a failed caller takes the mutex. A signal handler may have interrupted a call that has the table's mutex,
-        # and would take the two in the wrong order.
-        if (failed_caller := self._ownership.failed_caller()) is None:
-            return self._acquires.acquire_to_release()
-        self._follow_client()
-        with self._ownership.mutex:  # During a hand-over, the grant is still listed here but has no owner.
-            acquire, grant = self._acquires.acquire_to_release()
-            self._ownership.check_may_end(grant.record, failed_caller)
+        # This must not take the object's mutex. A signal handler may have interrupted a call that has the table's, and
+        # would take the two in the wrong order.
+        acquire, grant = self._acquires.acquire_to_release()
+        failed_caller = self._ownership.failed_caller()
+        self._ownership.check_may_end(grant.record, failed_caller)
+        if failed_caller is not None and grant.is_handed_over:  # That check has seen a grant without an owner.
+            raise NotHeld(f"lock {self.name!r} is not held")
         return acquire, grant
 
     def __enter__(self) -> Self:

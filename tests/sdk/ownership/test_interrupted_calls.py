@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -56,6 +57,21 @@ def test_interrupted_release_of_a_reentrant_lock_ends_exactly_one_acquire(holdfa
             lock.release()
         holdfast_sync_sim.advance()
         assert not lock.locked()
+
+
+def test_handler_that_releases_a_reentrant_lock_and_raises_spares_the_next_holder(holdfast_sync_sim):
+    def pass_on_and_raise():
+        lock.release()
+        next_holder.submit(lock.acquire).result()
+        raise TimeoutError
+
+    lock = holdfast.sync.connect().lock("a", reentrant=True).acquire()
+    with ThreadPoolExecutor(1) as next_holder:
+        with pytest.raises(TimeoutError):
+            call_under(Interleaving(pass_on_and_raise, 0, event="call"), lock.release)
+        holdfast_sync_sim.advance()
+        assert lock.locked()
+        lock.release()
 
 
 def test_interrupted_late_release_spares_the_next_holder(holdfast_sync_sim):
@@ -117,6 +133,32 @@ def test_signal_handler_can_release_a_reentrant_lock_that_another_thread_is_rele
             other.join()
             lock.release()
             assert not lock.locked()
+
+
+def test_signal_handler_of_a_failed_caller_can_release_while_another_thread_hands_over(holdfast_sync_sim):
+    def release_during_hand_over():
+        other.start()
+        other.join(0.01)  # At some places, it waits for this thread.
+        with contextlib.suppress(holdfast.NotHeld):
+            lock.release()
+
+    def read_with_handler():
+        assert not lock.acquire(blocking=False)
+        with interleaving:
+            assert not lock.held
+
+    def hand_over():
+        handed.append(lock.hand_over())
+
+    for interleaving in interleavings(release_during_hand_over):
+        lock, handed = holdfast.sync.connect().lock("a", reentrant=True).acquire(), []
+        other, reader = (threading.Thread(target=work, daemon=True) for work in (hand_over, read_with_handler))
+        reader.start()
+        reader.join(30)
+        assert not reader.is_alive()
+        if interleaving.has_acted:
+            other.join()
+            handed[0].release()
 
 
 @pytest.mark.long
