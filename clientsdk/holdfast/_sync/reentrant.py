@@ -10,6 +10,7 @@ from typing import Self
 from holdfast._client.nesting import Nesting
 from holdfast._client.ownership import CallPath, NestedAcquire, ReentrantGrant, ThreadNesting
 from holdfast._util.blocks import detect_skipped_exit, watch_block
+from holdfast._util.fork import notice_fork
 from holdfast.errors import HoldfastError, NotHeld
 
 from .lock import Lock
@@ -82,17 +83,19 @@ class ReentrantLock(Nesting, Lock):
                 # A signal handler may have released the lock itself, so that the search finds the next holder.
                 if found or grant.owner in (None, self._acquires.current_owner()):
                     self._remove_acquire(acquire, grant, is_release=True)
-                    if not grant.acquires:
+                    if not (grant.acquires or grant.is_handed_over):
                         grant.record.holder.abandon(grant.record)
             raise
 
     def _find_to_release(self) -> tuple[NestedAcquire, ReentrantGrant]:
+        notice_fork()
         # This must not take the object's mutex. A signal handler may have interrupted a call that has the table's, and
         # would take the two in the wrong order.
         acquire, grant = self._acquires.acquire_to_release()
         failed_caller = self._ownership.failed_caller()
         self._ownership.check_may_end(grant.record, failed_caller)
-        if failed_caller is not None and grant.is_handed_over:  # That check has seen a grant without an owner.
+        # That check lets a grant pass that has no owner. The former owner must be able to end an interrupted hand-over.
+        if failed_caller is not None and grant.is_handed_over and grant.owner != self._acquires.current_owner():
             raise NotHeld(f"lock {self.name!r} is not held")
         return acquire, grant
 

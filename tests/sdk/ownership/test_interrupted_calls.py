@@ -74,6 +74,38 @@ def test_handler_that_releases_a_reentrant_lock_and_raises_spares_the_next_holde
         lock.release()
 
 
+def test_handler_that_hands_a_reentrant_lock_over_and_raises_keeps_it(holdfast_sync_sim):
+    def hand_over_and_raise():
+        with contextlib.suppress(holdfast.NotHeld):
+            handed.append(lock.hand_over())
+        raise TimeoutError
+
+    for interleaving in interleavings(hand_over_and_raise, "holdfast._client.nesting"):
+        lock, handed = holdfast.sync.connect().lock("a", reentrant=True).acquire(), []
+        with contextlib.suppress(TimeoutError):
+            call_under(interleaving, lock.release)
+        holdfast_sync_sim.advance()
+        for each in handed:
+            each.release()
+        assert not lock.locked()
+
+
+def test_reentrant_lock_can_be_used_again_after_an_interrupted_hand_over(holdfast_sync_sim):
+    for interleaving in interleavings(interrupt, "holdfast._client.nesting"):
+        lock = holdfast.sync.connect().lock("a", reentrant=True).acquire()
+        with contextlib.suppress(TimeoutError):
+            with interleaving:
+                handed = lock.hand_over()
+            handed.release()
+        if lock.locked():
+            holdfast_sync_sim.expire("a")
+        for call in (lock.acquire, lock.release):
+            with contextlib.suppress(holdfast.LockLost, holdfast.NotHeld):
+                call()
+        with lock:
+            assert lock.owned()
+
+
 def test_interrupted_late_release_spares_the_next_holder(holdfast_sync_sim):
     client = holdfast.sync.connect()
     for interleaving in interleavings(interrupt):
