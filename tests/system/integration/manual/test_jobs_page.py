@@ -31,6 +31,7 @@ RUNS = 7
 
 # Each program prints its scheduler's next times, and then makes the scheduler fire without waiting for them.
 FIRE_APSCHEDULER = """
+from threading import Thread
 from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_EXECUTED
 
 (job,) = scheduler.get_jobs()
@@ -38,7 +39,9 @@ for _ in range(RUNS):
     time = job.trigger.get_next_fire_time(None, time + timedelta(seconds=1))
     print(int(time.timestamp()))
 job.modify(next_run_time=datetime.now(UTC), misfire_grace_time=None)
-scheduler.add_listener(lambda event: scheduler.shutdown(wait=False), EVENT_JOB_EXECUTED | EVENT_JOB_ERROR)
+# After a quick job, the scheduler calls the listener itself, while it still needs its store.
+stopper = Thread(target=scheduler.shutdown, args=[False])
+scheduler.add_listener(lambda event: stopper.start(), EVENT_JOB_EXECUTED | EVENT_JOB_ERROR)
 scheduler.start()
 """
 FIRE_CELERY = """
