@@ -67,8 +67,8 @@ SELECTED_ROWS = {
 }
 """A column, and its cells in the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
 NOTES = {
-    ("aging", "f1bde6fd6fa8"): "Of the router's 5.3 MiB, only 1.0 are live objects. The rest is fragmentation within "
-    "the memory that it needs at each peak. The nodes' live memory rose by at most 1.3 MiB. Other tests ran beside it.",
+    ("aging", "9c9e169513cf+changes"): "Of the router's 5.6 MiB, only 0.6 are live objects. The rest is fragmentation "
+    "within the memory that it needs at each peak, and that peak is level. Other tests ran beside it.",
     ("soak", "f1bde6fd6fa8"): "Other tests ran beside it at a low priority.",
     ("layouts", "57bdc2eac880"): "The machine was slower than during the fit.",
     ("memory", "f1bde6fd6fa8"): "Other tests ran beside it.",

@@ -9,7 +9,11 @@ from typing import Final, NamedTuple
 
 EMPTY_SERVER_CONNECTIONS: Final = 1_000
 """The number of connections that take about as much memory as a server without any."""
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
+_MAPPED_BYTES_MIN: Final = 1 << 19
+"""The size from which a block gets pages of its own. It must exceed the 256 KiB that each read of TLS allocates."""
 
 
 class HeapSize(NamedTuple):
@@ -45,14 +49,17 @@ def heap_size() -> HeapSize:
     return HeapSize(sys.getallocatedblocks(), info.uordblks + info.hblkhd, _count_open_files())
 
 
-def share_heap_between_threads() -> None:
-    """Let all later threads use the main arena of glibc's allocator.
-
-    Otherwise each of several arenas keeps the memory of the largest scrape or export that has ever run in it. Threads
-    that mostly hold the interpreter's lock gain no speed from their own arenas.
-    """
-    if _mallinfo2 is not None:
-        ctypes.PyDLL(None).mallopt(_M_ARENA_MAX, 1)
+def tune_allocator() -> None:
+    """Stop glibc from keeping the memory of scrapes and exports. Call this before starting any thread."""
+    if _mallinfo2 is None:
+        return
+    mallopt = ctypes.PyDLL(None).mallopt
+    # Each arena would grow to the largest job that has ever run in it. Threads that mostly hold the interpreter's lock
+    # gain no speed from their own arenas.
+    mallopt(_M_ARENA_MAX, 1)
+    # By default, these thresholds follow the largest block that was freed. Later ones would then stretch the heap.
+    mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES_MIN)
+    mallopt(_M_TRIM_THRESHOLD, 4 * _MAPPED_BYTES_MIN)
 
 
 def _count_open_files() -> int:
