@@ -72,7 +72,6 @@ NOTES = {
     ("soak", "f1bde6fd6fa8"): "Other tests ran beside it at a low priority.",
     ("layouts", "57bdc2eac880"): "The machine was slower than during the fit.",
     ("memory", "f1bde6fd6fa8"): "Other tests ran beside it.",
-    ("overload", "f5999712338d"): "The cluster had 15 groups.",
 }
 """Remarks that hold for only one result, by benchmark and commit. They leave the pages with that result."""
 COMMIT = re.compile(r"[0-9a-f]{8}")
