@@ -620,7 +620,7 @@ client, stop, done = holdfast.sync.connect(), queue.Queue(), queue.Queue()
 lock = client.lock("a")
 for _ in range(2):
     _thread.start_new_thread(work, ())
-while not client.get("a").waiters:
+while not client.get("a").waiters:  # Only polling shows that the second thread is queued.
     time.sleep(0.01)
 if not (pid := os.fork()):
     print(lock.acquire(blocking=False), flush=True)
@@ -631,3 +631,22 @@ for _ in range(2):
     done.get()
 """
     assert await output_at(service.url, program) == "False"
+
+
+@pytest.mark.long
+async def test_child_forked_by_c_code_cannot_release_its_parents_nested_lock(service: Service) -> None:
+    program = """
+import ctypes, os
+import holdfast.sync
+
+lock = holdfast.sync.connect().lock("a", reentrant=True).acquire().acquire()
+if not (pid := ctypes.PyDLL(None).fork()):
+    try:
+        lock.release()
+    except holdfast.NotHeld:
+        print("refused", flush=True)
+    os._exit(0)
+os.waitpid(pid, 0)
+print(lock.owned())
+"""
+    assert await output_at(service.url, program) == "refused\nTrue"
