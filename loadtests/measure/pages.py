@@ -72,8 +72,6 @@ NOTES = {
     ("soak", "f1bde6fd6fa8"): "Other tests ran beside it at a low priority.",
     ("layouts", "57bdc2eac880"): "The machine was slower than during the fit.",
     ("memory", "f1bde6fd6fa8"): "Other tests ran beside it.",
-    ("overload", "5be8ada7fda7"): "On this machine, 0.11.0 also misses the goals for gRPC's quiet p99 and for the "
-    "goodput of the SDK's protocol.",
 }
 """Remarks that hold for only one result, by benchmark and commit. They leave the pages with that result."""
 COMMIT = re.compile(r"[0-9a-f]{8}")
