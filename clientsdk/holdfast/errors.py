@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from copy import copy
 from typing import Self
 
-from holdfast_common.protocol._error_messages import QUOTED, accepts_message
+from holdfast_common.protocol.error_messages import QUOTED, accepts_message
 from holdfast_common.protocol.errors import (
     BadMessage,
     Conflict,

@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from holdfast.errors import InvalidArgument, Unavailable
 from holdfast_common.protocol.text.values import read_env
-from holdfast_common.servers._listening import BACKLOG
+from holdfast_common.servers.listening import BACKLOG
 
 from .callers import peer_credentials
 

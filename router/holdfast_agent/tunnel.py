@@ -14,10 +14,10 @@ from holdfast._transport.dialing import DIAL_S_MAX, REBALANCE_TURNS
 from holdfast._transport.dns import addresses_of, resolver
 from holdfast._transport.url import Address
 from holdfast.errors import HoldfastError, Unavailable
-from holdfast_common.protocol._racing import race
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.limits import CLOSING_S
 from holdfast_common.protocol.messages import Msg, refusal_of
+from holdfast_common.protocol.racing import race
 from holdfast_common.protocol.security.tls import TrustStore
 from holdfast_common.protocol.stream import Splitter, enable_keepalive, open_connection, pack
 from holdfast_common.protocol.text.addresses import join_address

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Final
 
 from holdfast_common.protocol.text.addresses import join_address, split_address
-from holdfast_common.servers._listening import reserve_port
+from holdfast_common.servers.listening import reserve_port
 from holdfast_common.servers.processes.parent import Parent
 from holdfast_common.servers.settings import Configuration
 from holdfast_common.servers.startup import cannot_listen

@@ -13,13 +13,13 @@ from holdfast_common.protocol.errors import Unauthenticated, Unavailable
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates, TlsUnusable
 from holdfast_common.protocol.text.addresses import split_address
-from holdfast_common.servers._systemd import report_start
 from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.credentials import fetch_formation
 from holdfast_common.servers.formation import FormationFile
 from holdfast_common.servers.logs import LogThrottle
 from holdfast_common.servers.settings import SettingError
 from holdfast_common.servers.startup import cannot_listen
+from holdfast_common.servers.systemd import report_start
 from holdfast_common.servers.telemetry.metrics_server import MetricsServer
 
 RETRY_S: Final = 0.5

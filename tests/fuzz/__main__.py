@@ -23,7 +23,7 @@ READERS = (
     "holdfast_shard.node.serving.service",
     "holdfast_router.grpc.admin_translation", "holdfast_router.grpc.translation", "holdfast_router.http.request",
     "holdfast_router.operations.signed_text", "holdfast_router.resp", "holdfast_shard.backup",
-    "holdfast_cli.commands._tenant_file", "holdfast_common.servers._proxies", "holdfast_shard.recorder",
+    "holdfast_cli.commands._tenant_file", "holdfast_common.servers.proxies", "holdfast_shard.recorder",
 )  # fmt: skip
 """The modules to instrument. Instrumenting every imported module would take longer than a short run."""
 

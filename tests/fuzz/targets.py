@@ -25,7 +25,7 @@ from holdfast_common.protocol.security.join_tokens import parse_join_token
 from holdfast_common.protocol.security.lockid import PREFIX, LockID, parse_lock_id
 from holdfast_common.protocol.security.signing import sign
 from holdfast_common.protocol.stream import Splitter, pack
-from holdfast_common.protocol.text._toml import parse_toml
+from holdfast_common.protocol.text.toml import parse_toml
 from holdfast_common.servers.formation import FormationError, FormationFile, decode_formation
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine, NewerRelease, build_entry
@@ -86,7 +86,7 @@ _MESSAGE_MODULES: Final = (
     *(f"holdfast_shard.machine.meta_state.{name}" for name in ("joins", "layout", "quota_shares", "slot_moves")),
     *(f"holdfast_shard.node.{name}" for name in ("control.messages", "cluster.join_messages")),
     "holdfast_shard.machine.move_records",
-    "holdfast_common.servers._tunnels",
+    "holdfast_common.servers.tunnels",
     "holdfast_common.servers.address_book",
     "holdfast_common.servers.credentials",
     "holdfast_router.dispatch.decoders",

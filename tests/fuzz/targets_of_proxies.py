@@ -6,7 +6,7 @@ import ipaddress
 from contextlib import suppress
 from typing import Final
 
-from holdfast_common.servers._proxies import HEADER_BYTES_MAX, TrustedProxies, parse_header
+from holdfast_common.servers.proxies import HEADER_BYTES_MAX, TrustedProxies, parse_header
 
 _PROXIES: Final = TrustedProxies("10.0.0.0/8,fd00::/8")
 

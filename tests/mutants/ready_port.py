@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_common.servers._ready_port import _Greeting
+from holdfast_common.servers.ready_port import _Greeting
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -19,10 +19,10 @@ from holdfast import HolderInfo, LockInfo, MarkInfo, Reason
 from holdfast._client.info import lock_info
 from holdfast.v1 import types_pb2 as pb
 from holdfast_cli.commands.inspect import _to_lock_info
-from holdfast_common.protocol._stable_state import stable_state
 from holdfast_common.protocol.frames import HolderView, LockView, MarkKind, MarkView, Mode
 from holdfast_common.protocol.process_info import ProcessInfo
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType
+from holdfast_common.protocol.stable_state import stable_state
 from holdfast_common.protocol.tenants import PLANS, ApiKey, Tenant
 from holdfast_router.admin.locks import lock_detail
 from holdfast_router.grpc.translation import lock_of

@@ -12,7 +12,7 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast.errors import Forbidden, LockTimeout, Unavailable
-from holdfast_common.protocol._recipes import JobPage, QueuePage
+from holdfast_common.protocol.recipes import JobPage, QueuePage
 from holdfast_router import tenant_metrics
 from tests.router.routers import OTHER, PREFIXED, Node
 from tests.support.polling import until

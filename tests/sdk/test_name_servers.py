@@ -188,7 +188,7 @@ def connect_once(request, tmp_path):
 
 async def test_missing_name_is_tried_last(retired, foreign, routers, connect_once, monkeypatch):
     monkeypatch.setattr("holdfast._transport.dialing.STAGGER_S", 30.0)
-    monkeypatch.setattr("holdfast_common.protocol._racing.STAGGER_S", 30.0)
+    monkeypatch.setattr("holdfast_common.protocol.racing.STAGGER_S", 30.0)
     port, hellos = foreign
     await connect_once(f"{await retired(port)},127.0.0.3:{routers[1].port}")
     assert not hellos

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from holdfast_common.protocol._distance import RoundTripEstimator
+from holdfast_common.protocol.distance import RoundTripEstimator
 
 from .batch import Batch
 from .runtime import Runtime

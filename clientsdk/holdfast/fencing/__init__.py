@@ -16,7 +16,7 @@ from typing import Final
 
 from holdfast._util.store_usage import usage
 from holdfast.errors import InvalidArgument, Rejected
-from holdfast_common.protocol._error_messages import QUOTED, accepts_message
+from holdfast_common.protocol.error_messages import QUOTED, accepts_message
 
 __all__ = ["TokenTooOld"]
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from holdfast._util.fork import after_fork_in_child
 from holdfast._util.greenlets import running_gevent
 from holdfast.errors import InvalidArgument
-from holdfast_common.protocol._durable import full_sync
+from holdfast_common.protocol.durable import full_sync
 
 T = TypeVar("T")
 

@@ -44,7 +44,7 @@ from holdfast.fencing import check_token
 from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep
 from holdfast.fencing._guard_file import Admission, Busy, BusyWithoutOlderToken, is_same_file, sync_directory
 from holdfast.fencing._permissions import copy_permissions, make_directory
-from holdfast_common.protocol._error_messages import QUOTED, accepts_message
+from holdfast_common.protocol.error_messages import QUOTED, accepts_message
 
 __all__ = ["GuardTimeout", "guard", "guards_in", "remove", "write"]
 

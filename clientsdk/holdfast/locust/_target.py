@@ -10,7 +10,7 @@ from typing import Final
 from holdfast.errors import InvalidArgument
 from holdfast_common.protocol.redact import quoted, without_secrets
 from holdfast_common.protocol.security import tls
-from holdfast_common.protocol.security._pem import join_pem
+from holdfast_common.protocol.security.pem import join_pem
 from holdfast_common.protocol.security.tls import CA_VARIABLE, TrustStore
 from holdfast_common.protocol.text.addresses import is_loopback, parse_host_port
 from holdfast_common.protocol.text.values import clean_input, read_env

@@ -15,9 +15,9 @@ from typing import Annotated, Final
 
 import msgspec
 
-from holdfast_common.protocol._key_expiry import KeyExpiry
 from holdfast_common.protocol.errors import Code, HoldfastError, Throttled, error_from_code
 from holdfast_common.protocol.frames import LockView, decoder, encode
+from holdfast_common.protocol.key_expiry import KeyExpiry
 from holdfast_common.protocol.limits import GROUP_POOLS_MAX
 from holdfast_common.protocol.redact import redacted_repr, safe_message
 from holdfast_common.protocol.tenants import DEFAULT_POOL, DEFAULT_POOL_NAME, Tenant

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
-from holdfast_common.protocol._compiling import mypyc_attr
+from holdfast_common.protocol.compiling import mypyc_attr
 from holdfast_common.protocol.errors import BadMessage, TooLarge
 from holdfast_common.protocol.frames import DECODE_ERRORS, encode
 from holdfast_common.protocol.limits import (

@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from copy import copy
 from typing import Final
 
-from holdfast_common.protocol._racing import join_failures
 from holdfast_common.protocol.errors import BadMessage, HoldfastError
 from holdfast_common.protocol.frames import DECODE_ERRORS, encode
 from holdfast_common.protocol.levels import SUPPORTED_LEVELS
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
+from holdfast_common.protocol.racing import join_failures
 from holdfast_common.protocol.security.tls import FOR_ANOTHER_HOST, OUTSIDE_VALIDITY, Certificates, LinkTls
 from holdfast_common.protocol.stream import Connection
 

@@ -37,9 +37,9 @@ from holdfast_common.protocol.limits import (
 from holdfast_common.protocol.messages import Hello, Msg, Refusal, decode_hello
 from holdfast_common.protocol.stream import Connection
 
-from ._listening import listening_sockets
-from ._proxies import NO_PROXIES, Peer, TrustedProxies, read_header
+from .listening import listening_sockets
 from .logs import LogThrottle
+from .proxies import NO_PROXIES, Peer, TrustedProxies, read_header
 from .wrong_port import interface_of
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast_common.protocol.limits import TLS_LOOK_S
-from holdfast_common.protocol.security._pem import Certificate, parse_certificates, read_file
+from holdfast_common.protocol.security.pem import Certificate, parse_certificates, read_file
 from holdfast_common.protocol.security.tls import ReloadableTls, TlsUnusable
 
 WARN_DAYS: Final = 30

@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from holdfast_common.protocol._racing import race
-from holdfast_common.protocol._resolver import LOOKUP_S_MAX, LookupResult, LookupTimeout, Resolver
 from holdfast_common.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast_common.protocol.frames import DECODE_ERRORS, encode
 from holdfast_common.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
 from holdfast_common.protocol.messages import Hello, Msg, Welcome, decode_refusal, decode_welcome
+from holdfast_common.protocol.racing import race
+from holdfast_common.protocol.resolver import LOOKUP_S_MAX, LookupResult, LookupTimeout, Resolver
 from holdfast_common.protocol.security.tls import LinkTls
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.protocol.text.addresses import join_address, split_address

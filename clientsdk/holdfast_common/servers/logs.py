@@ -19,7 +19,7 @@ from holdfast_common.protocol.limits import LOG_THROTTLE_S
 from holdfast_common.protocol.redact import without_secrets
 from holdfast_common.protocol.version import package_version
 
-from ._log_writer import LogStream, LogWriter
+from .log_writer import LogStream, LogWriter
 from .processes.child import this_child
 from .settings import Configuration
 

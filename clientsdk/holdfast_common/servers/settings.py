@@ -40,7 +40,6 @@ from holdfast_common.protocol.limits import (
 from holdfast_common.protocol.redact import REDACTED, contains_api_key, quoted, without_secrets
 from holdfast_common.protocol.security.cluster_names import parse_cluster_name
 from holdfast_common.protocol.security.join_tokens import parse_join_token
-from holdfast_common.protocol.text._toml import parse_toml, suggest_name
 from holdfast_common.protocol.text.addresses import (
     SET_BY_KUBERNETES,
     join_address,
@@ -50,9 +49,10 @@ from holdfast_common.protocol.text.addresses import (
 )
 from holdfast_common.protocol.text.characters import PYTHONS
 from holdfast_common.protocol.text.durations import parse_duration_s
+from holdfast_common.protocol.text.toml import parse_toml, suggest_name
 from holdfast_common.protocol.text.values import clean_input, parse_bool, parse_int, parse_path, parse_size
 from holdfast_common.protocol.zones import check_zone
-from holdfast_common.servers._proxies import parse_networks
+from holdfast_common.servers.proxies import parse_networks
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")

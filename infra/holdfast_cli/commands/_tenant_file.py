@@ -9,7 +9,12 @@ from typing import Any, Final
 
 from msgspec.structs import asdict
 
-from holdfast_common.protocol._tenant_rules import (
+from holdfast_common.protocol.admin.requests import SetTenant
+from holdfast_common.protocol.admin.validation import normalize_pool_name, normalize_request, suggesting_tenant_id
+from holdfast_common.protocol.errors import InvalidArgument, NotFound
+from holdfast_common.protocol.limits import DISPLAY_BYTES_MAX
+from holdfast_common.protocol.redact import quoted
+from holdfast_common.protocol.tenant_rules import (
     DISPLAY_LABEL,
     QUOTA_RANGES,
     apply_plan,
@@ -21,13 +26,8 @@ from holdfast_common.protocol._tenant_rules import (
     find_plan,
     with_burst,
 )
-from holdfast_common.protocol.admin.requests import SetTenant
-from holdfast_common.protocol.admin.validation import normalize_pool_name, normalize_request, suggesting_tenant_id
-from holdfast_common.protocol.errors import InvalidArgument, NotFound
-from holdfast_common.protocol.limits import DISPLAY_BYTES_MAX
-from holdfast_common.protocol.redact import quoted
 from holdfast_common.protocol.tenants import DEFAULT_PLAN, PLANS, Plan, Quotas
-from holdfast_common.protocol.text._toml import suggest_name
+from holdfast_common.protocol.text.toml import suggest_name
 
 _EXAMPLES: Final = {
     "tenants": "write each tenant as a table, such as [tenants.shop]",

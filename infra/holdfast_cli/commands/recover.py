@@ -13,9 +13,9 @@ import typer
 
 from holdfast_cli.exits import CommandError, Exit
 from holdfast_cli.output import Json, note, print_json
-from holdfast_common.protocol._key_expiry import NO_EXPIRY
 from holdfast_common.protocol.changes import CHANGE_ID_BYTES, Action, Change, CreateKey, Note, RotateKey
 from holdfast_common.protocol.errors import Code, Unavailable
+from holdfast_common.protocol.key_expiry import NO_EXPIRY
 from holdfast_common.protocol.security.api_keys import new_key
 from holdfast_common.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast_common.protocol.tenants import OPERATOR, ApiKey, KeyRole

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from holdfast_common.protocol._recipes import JobView, overdue_after_ms
 from holdfast_common.protocol.frames import MarkKind
+from holdfast_common.protocol.recipes import JobView, overdue_after_ms
 
 
 class JobTimes(Struct, frozen=True):

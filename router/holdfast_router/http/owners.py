@@ -11,8 +11,8 @@ from starlette.requests import empty_receive
 from starlette.types import Message, Scope
 
 from holdfast.errors import HoldfastError, Overloaded
-from holdfast_common.servers._proxies import TrustedProxies
 from holdfast_common.servers.connections import origin_of
+from holdfast_common.servers.proxies import TrustedProxies
 
 from ..operations import Caller
 from ..overload import WAIT_S_MAX

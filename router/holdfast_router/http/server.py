@@ -11,9 +11,9 @@ from typing import Final
 from holdfast_common.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
 from holdfast_common.protocol.security.tls import Certificates
 from holdfast_common.protocol.text.addresses import join_address
-from holdfast_common.servers._proxies import NO_PROXIES, TrustedProxies
 from holdfast_common.servers.connections import Acceptor, ConnectionLimit
 from holdfast_common.servers.logs import LogThrottle
+from holdfast_common.servers.proxies import NO_PROXIES, TrustedProxies
 from holdfast_common.servers.telemetry.metrics_server import Scraped
 
 from ..input import connection_turns

@@ -8,7 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 from typing import Final
 
-from holdfast_common.protocol._key_expiry import NO_EXPIRY, KeyExpiry
+from holdfast_common.protocol.key_expiry import NO_EXPIRY, KeyExpiry
 from holdfast_common.protocol.messages import MetaHeartbeat
 
 EXPIRY_METRIC_TEXT: Final = "Unix time at which a valid `key` of a `tenant` expires; `replaced` marks a rotated key"

@@ -20,7 +20,7 @@ from typing import Annotated, Final, Self, TypeVar
 
 import msgspec
 
-from holdfast_common.protocol._durable import full_sync
+from holdfast_common.protocol.durable import full_sync
 from holdfast_common.protocol.frames import DECODE_ERRORS
 from holdfast_common.protocol.limits import SLOTS
 

@@ -9,7 +9,7 @@ from typing import Protocol
 
 import msgspec
 
-from holdfast_common.protocol._durable import full_sync
+from holdfast_common.protocol.durable import full_sync
 from holdfast_common.protocol.frames import DECODE_ERRORS
 from holdfast_common.protocol.levels import NEWEST
 from holdfast_shard.formation import Formation

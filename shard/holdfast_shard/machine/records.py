@@ -10,9 +10,9 @@ from typing import Annotated, Final
 
 import msgspec
 
-from holdfast_common.protocol._recipes import RunOutcome
 from holdfast_common.protocol.frames import Event, QuotaShare
 from holdfast_common.protocol.levels import NEWEST
+from holdfast_common.protocol.recipes import RunOutcome
 
 LogPosition = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 """A Raft index or term in a snapshot. A value outside this range means that the snapshot is damaged."""

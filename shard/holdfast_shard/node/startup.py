@@ -14,11 +14,11 @@ from typing import Final
 
 from holdfast_common.protocol.security.tls import Certificates, watch_certificates
 from holdfast_common.protocol.text.addresses import split_address
-from holdfast_common.servers._systemd import report_start
 from holdfast_common.servers.formation import FormationError
 from holdfast_common.servers.logs import LogThrottle
 from holdfast_common.servers.processes.child import this_child
 from holdfast_common.servers.startup import cannot_listen, require_plaintext
+from holdfast_common.servers.systemd import report_start
 from holdfast_shard.formation import create_directory
 from holdfast_shard.raft.disk import Disk, RealDisk
 from holdfast_shard.raft.disk_errors import DirectoryInUse, DiskError

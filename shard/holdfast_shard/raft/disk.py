@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from holdfast_common.protocol._durable import full_sync
+from holdfast_common.protocol.durable import full_sync
 
 from .append_file import RealAppendFile, note_sync
 from .disk_errors import DirectoryInUse, DiskError, fail

@@ -29,7 +29,7 @@ PACKAGES = (
     "holdfast.core", "holdfast._transport", "holdfast_common", "holdfast_agent", "holdfast_router", "holdfast_shard",
     "holdfast_cli.commands",
 )  # fmt: skip
-FOREIGN_FORMATS = ("holdfast_agent.callers", "holdfast_common.servers._proxies")
+FOREIGN_FORMATS = ("holdfast_agent.callers", "holdfast_common.servers.proxies")
 """The modules whose binary layouts belong to the operating system or to another project."""
 LISTED = {
     "holdfast_common.protocol.admin.days": "CSV_COLUMNS",

@@ -6,7 +6,7 @@ from itertools import cycle, islice
 
 import pytest
 
-from holdfast_common.protocol._distance import RoundTripEstimator
+from holdfast_common.protocol.distance import RoundTripEstimator
 
 
 @pytest.mark.parametrize("before_s", [0.001, 0.03, 0.4])

@@ -10,7 +10,7 @@ import pytest
 from opentelemetry.metrics import Observation
 
 from holdfast_common.servers.telemetry import metrics
-from holdfast_common.servers.telemetry._first_samples import zero_period_s
+from holdfast_common.servers.telemetry.first_samples import zero_period_s
 from holdfast_common.servers.telemetry.histogram import Durations
 
 GAP_S = 300

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from holdfast_common.servers._systemd import CHECK_S, CLUSTER_DOWN_CHECKS
 from holdfast_common.servers.processes.child import EXIT_REMOVED
 from holdfast_common.servers.settings import configure
+from holdfast_common.servers.systemd import CHECK_S, CLUSTER_DOWN_CHECKS
 from tests.support.polling import wait_until
 
 pytestmark = [

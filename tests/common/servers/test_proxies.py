@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trustme
 
-from holdfast_common.servers import _proxies, connections
-from holdfast_common.servers._proxies import HEADER_BYTES_MAX, HOPS_MAX, TrustedProxies, parse_header
+from holdfast_common.servers import connections
 from holdfast_common.servers.connections import Acceptor
+from holdfast_common.servers.proxies import HEADER_BYTES_MAX, HOPS_MAX, TrustedProxies, parse_header
 from holdfast_common.servers.settings import SettingError, configure
 
 V1 = b"PROXY TCP4 192.0.2.1 192.0.2.2 5000 8420\r\n"
@@ -163,7 +163,7 @@ async def test_header_may_arrive_in_pieces_before_tls():
 @pytest.mark.usefixtures("steady_clock")
 async def test_unfinished_headers_are_limited_in_number_and_time(monkeypatch):
     monkeypatch.setattr(connections, "PROXY_HEADERS_MAX", 2)
-    monkeypatch.setattr(_proxies, "HEADER_S", 0.3)
+    monkeypatch.setattr("holdfast_common.servers.proxies.HEADER_S", 0.3)
     async with port_that_trusts("127.0.0.1") as (connect, failures):
         for reader, _ in await asyncio.gather(*map(connect, (b"", V1[:-1], V1[:2]))):
             with suppress(ConnectionError):

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from holdfast_common.protocol.text.addresses import split_address
-from holdfast_common.servers._ready_port import ReadyPort
+from holdfast_common.servers.ready_port import ReadyPort
 from tests.support.polling import until
 from tests.support.ports import free_ports, is_open
 

@@ -103,6 +103,6 @@ def test_exit_does_not_wait_for_ever_for_a_stalled_reader():
 
 def test_line_is_written_before_a_crash():
     # The longer wait keeps a stall of the machine from failing the test.
-    program = "from holdfast_common.servers import _log_writer\n_log_writer.WRITE_WAIT_S = 30\n"
+    program = "from holdfast_common.servers import log_writer\nlog_writer.WRITE_WAIT_S = 30\n"
     with running(f"{program}print(flush=True)\nlog.info('last')\nos.kill(os.getpid(), 9)") as (log, _):
         assert read_until_last(log)

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from holdfast_common.servers import _systemd
-from holdfast_common.servers._systemd import CLUSTER_DOWN_CHECKS, INCOMPLETE_CHECKS, report_start
+from holdfast_common.servers import systemd
+from holdfast_common.servers.systemd import CLUSTER_DOWN_CHECKS, INCOMPLETE_CHECKS, report_start
 
 NOT_READY, RUNNING = "STATUS=Not ready: behind", "READY=1\nSTATUS=Running"
 
@@ -15,7 +15,7 @@ NOT_READY, RUNNING = "STATUS=Not ready: behind", "READY=1\nSTATUS=Running"
 def manager(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # The absolute path may be too long for a socket.
     monkeypatch.setenv("NOTIFY_SOCKET", "notify")
-    monkeypatch.setattr(_systemd, "CHECK_S", 0)
+    monkeypatch.setattr(systemd, "CHECK_S", 0)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind("notify")
         manager.setblocking(False)

@@ -11,8 +11,8 @@ import pytest
 
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.stream import Connection
-from holdfast_common.servers._tunnels import SEGMENT_BYTES_MAX, WINDOW_BYTES, Segment, Tunnels
 from holdfast_common.servers.process import collector_paused
+from holdfast_common.servers.tunnels import SEGMENT_BYTES_MAX, WINDOW_BYTES, Segment, Tunnels
 from holdfast_shard.node.forwarding import Forwarder
 
 TARGET = 2

@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_common.protocol.errors import Throttled
-from holdfast_common.servers._proxies import TrustedProxies
+from holdfast_common.servers.proxies import TrustedProxies
 from holdfast_common.servers.settings import SettingError
 from holdfast_router import turns as turns_module
 from holdfast_router.grpc import server

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from holdfast_common.protocol._key_expiry import KeyExpiry
 from holdfast_common.protocol.errors import Unauthenticated
+from holdfast_common.protocol.key_expiry import KeyExpiry
 from holdfast_common.protocol.messages import MetaHeartbeat, delta_between
 from holdfast_router import metrics
 from holdfast_router.admission.limiter import LocalLimiter, RateLimiter

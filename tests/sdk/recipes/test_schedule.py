@@ -17,8 +17,8 @@ import holdfast.sync
 from holdfast import Client
 from holdfast._steps.parallel import request_each
 from holdfast.testing import Simulation, SyncSimulation
-from holdfast_common.protocol._recipes import JobPage
 from holdfast_common.protocol.frames import Kind
+from holdfast_common.protocol.recipes import JobPage
 from tests.support.sampling import mostly_long
 
 from .test_windows import DAY, HOUR, at, runs, windows

@@ -12,11 +12,11 @@ import pytest
 from msgspec import convert
 from msgspec.structs import replace
 
-from holdfast_common.protocol._recipes import JobPage, RunOutcome
 from holdfast_common.protocol.changes import Change, RotateKeyWithExpiry
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status, encode
 from holdfast_common.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, stamp_of
 from holdfast_common.protocol.names import slot_of
+from holdfast_common.protocol.recipes import JobPage, RunOutcome
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from holdfast_common.protocol._recipes import RunOutcome
 from holdfast_common.protocol.frames import MarkKind, Mode, Reason
 from holdfast_common.protocol.limits import MARK_TTL_MS_MAX
+from holdfast_common.protocol.recipes import RunOutcome
 from tests.shard.machine.reference_rows import Hold, Name
 
 if TYPE_CHECKING:

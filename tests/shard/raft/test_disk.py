@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from holdfast_common.protocol import _durable
+from holdfast_common.protocol import durable
 from holdfast_shard.raft.disk import LOCK_FILE, Disk, RealDisk
 from holdfast_shard.raft.disk_errors import DirectoryInUse, DiskError, DiskFull
 from tests.simulation.disk import SECTOR_BYTES, SimDisk
@@ -121,7 +121,7 @@ def test_node_cannot_lock_its_directory_while_the_directory_or_its_lock_file_is_
 
 def test_sync_uses_full_fsync_on_macos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
-    monkeypatch.setattr(_durable, "_FULL_SYNC", 51)
+    monkeypatch.setattr(durable, "_FULL_SYNC", 51)
     monkeypatch.setattr(fcntl, "fcntl", lambda _fd, command: synced.append(command))
     RealDisk(tmp_path).sync_directory()
     assert synced == [51]

@@ -15,13 +15,13 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast_common.protocol._tenant_rules import ID_PATTERN
 from holdfast_common.protocol.changes import BY_KEY_NAME, CreatePool, RevokeJoinToken
 from holdfast_common.protocol.errors import InvalidArgument, NotFound
 from holdfast_common.protocol.limits import POOL_NAME_CHARS_MAX, REASON_BYTES_MAX, TENANT_ID_CHARS_MAX, TOKEN_MAX
 from holdfast_common.protocol.redact import SEARCHED_CHARS_MAX, contains_api_key, quoted, without_secrets
 from holdfast_common.protocol.security.api_keys import parse_key_id
 from holdfast_common.protocol.security.join_tokens import parse_join_token_id
+from holdfast_common.protocol.tenant_rules import ID_PATTERN
 from holdfast_common.protocol.text.values import clean_input
 
 from .requests import (

@@ -18,7 +18,7 @@ from typing import Final
 
 from holdfast_common.protocol.errors import InvalidArgument
 from holdfast_common.protocol.limits import TLS_LOOK_S
-from holdfast_common.protocol.security._pem import (
+from holdfast_common.protocol.security.pem import (
     TRUSTED_LABEL,
     Certificate,
     as_file,
@@ -27,7 +27,7 @@ from holdfast_common.protocol.security._pem import (
     parse_private_key,
     read_file,
 )
-from holdfast_common.protocol.security._pem import TlsUnusable as TlsUnusable  # noqa: PLC0414 - it is imported from here
+from holdfast_common.protocol.security.pem import TlsUnusable as TlsUnusable  # noqa: PLC0414 - it is imported from here
 from holdfast_common.protocol.text.values import clean_input, parse_path, read_env
 
 ALPN: Final = "holdfast/1"

@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from holdfast_common.servers._systemd import report_start
 from holdfast_common.servers.settings import Configuration
+from holdfast_common.servers.systemd import report_start
 from holdfast_common.servers.telemetry.pages import merge_pages
 
 from .channel import Channel

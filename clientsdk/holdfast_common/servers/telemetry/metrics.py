@@ -49,7 +49,7 @@ from holdfast_common.servers.expiry import (
 )
 
 from . import variables
-from ._first_samples import SeriesAges
+from .first_samples import SeriesAges
 from .histogram import Durations, recent_durations
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
@@ -195,7 +195,7 @@ class Instruments:
     def exposition(self, *, openmetrics: bool = False, zero_period_s: float = 0.0) -> bytes:
         """Return all metrics in the Prometheus text format. Call this in a thread: it is slow with many tenants.
 
-        Counters and histograms that are younger than ``zero_period_s`` read 0 (see :mod:`._first_samples`).
+        Counters and histograms that are younger than ``zero_period_s`` read 0 (see :mod:`.first_samples`).
         """
 
         def is_new(name: str, labels: Mapping[str, object]) -> bool:

@@ -14,7 +14,7 @@ from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.logs import LogThrottle
 from holdfast_common.servers.streams import until_stream_ends
 
-from ._first_samples import TIMEOUT_HEADER, zero_period_s
+from .first_samples import TIMEOUT_HEADER, zero_period_s
 
 CALLERS_MAX: Final = 16
 HEAD_BYTES_MAX: Final = 8192

@@ -9,10 +9,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from holdfast_common.protocol._recipes import RunOutcome
 from holdfast_common.protocol.frames import Status
 from holdfast_common.protocol.levels import JOB_RUNS_LEVEL
 from holdfast_common.protocol.limits import MARK_TTL_MS_MAX
+from holdfast_common.protocol.recipes import RunOutcome
 from holdfast_shard.machine.records import Job
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import EXCLUSIVE, Hold, Lock, Mark, Tenant

@@ -6,7 +6,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from holdfast_common.protocol._recipes import JobPage, JobView, QueuePage, QueueView, RunOutcome, overdue_after_ms
+from holdfast_common.protocol.recipes import JobPage, JobView, QueuePage, QueueView, RunOutcome, overdue_after_ms
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable

@@ -7,8 +7,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from holdfast_common.protocol._key_expiry import NO_EXPIRY, KeyExpiry
 from holdfast_common.protocol.errors import Forbidden, InvalidArgument
+from holdfast_common.protocol.key_expiry import NO_EXPIRY, KeyExpiry
 from holdfast_common.protocol.tenants import ApiKey
 
 _YEAR_9000_MS: Final = 221_845_392_000_000

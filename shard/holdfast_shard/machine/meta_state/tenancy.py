@@ -13,14 +13,6 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast_common.protocol._key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
-from holdfast_common.protocol._tenant_rules import (
-    DISPLAY_LABEL,
-    check_label,
-    check_quotas,
-    check_tenant_id,
-    check_weight,
-)
 from holdfast_common.protocol.changes import (
     CHANGE_ID_BYTES,
     Action,
@@ -44,6 +36,7 @@ from holdfast_common.protocol.changes import (
 )
 from holdfast_common.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast_common.protocol.frames import decoder
+from holdfast_common.protocol.key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
 from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL, SEPARATE_TENANTS_LEVEL
 from holdfast_common.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
@@ -57,6 +50,13 @@ from holdfast_common.protocol.limits import (
     TENANTS_MAX,
 )
 from holdfast_common.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
+from holdfast_common.protocol.tenant_rules import (
+    DISPLAY_LABEL,
+    check_label,
+    check_quotas,
+    check_tenant_id,
+    check_weight,
+)
 from holdfast_common.protocol.tenants import DEFAULT_POOL, OPERATOR, ApiKey, KeyRole, Tenant, TenantState
 
 from ..failures import attribute

@@ -27,7 +27,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast_common.protocol._durable import full_sync
+from holdfast_common.protocol.durable import full_sync
 from holdfast_shard.recorder.launch import raise_oom_score
 
 from .room import AUDIT_FILE, DRAFT_FILE, audit_files, room

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from holdfast_common.protocol._recipes import ONLY_TROUBLED, JobPage, JobView, QueuePage, QueueView, RunOutcome
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, Status
 from holdfast_common.protocol.levels import HARDENED_LEVEL
+from holdfast_common.protocol.recipes import ONLY_TROUBLED, JobPage, JobView, QueuePage, QueueView, RunOutcome
 from holdfast_shard.machine import Genesis, LockMachine
 from holdfast_shard.machine.handlers import recipe_reads
 from holdfast_shard.machine.table.row_table import LAPSED_MAX, LAPSED_MS

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast_common.protocol._tenant_rules import QUOTA_RANGES
 from holdfast_common.protocol.limits import WEIGHT_MAX
+from holdfast_common.protocol.tenant_rules import QUOTA_RANGES
 from holdfast_common.protocol.tenants import DEFAULT_PLAN, PLANS
 
 PAGE = (Path(__file__).parents[4] / "docs" / "operations" / "tenants.md").read_text()

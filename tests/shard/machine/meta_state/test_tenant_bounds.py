@@ -5,12 +5,12 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast_common.protocol._key_expiry import KeyExpiry
 from holdfast_common.protocol.admin.cluster import Waiting
 from holdfast_common.protocol.batches import command_options, internal_request
 from holdfast_common.protocol.changes import CreateKey, RevokeKey, RotateKey
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, encode
+from holdfast_common.protocol.key_expiry import KeyExpiry
 from holdfast_common.protocol.layout import (
     META_REPLICAS_MAX,
     ControllerView,

@@ -14,10 +14,10 @@ from holdfast_common.protocol.levels import SUPPORTED_LEVELS
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.security.join_tokens import new_join_token
 from holdfast_common.protocol.text.addresses import split_address
-from holdfast_common.servers import _ready_port
-from holdfast_common.servers._ready_port import ReadyPort
+from holdfast_common.servers import ready_port
 from holdfast_common.servers.formation import FormationError
 from holdfast_common.servers.meta_leader import MetaLeader
+from holdfast_common.servers.ready_port import ReadyPort
 from holdfast_shard.formation import (
     CATCHING_UP_MARKER_FILE,
     FORMATION_FILE,
@@ -89,7 +89,7 @@ async def cluster(monkeypatch):
         (controller, "ROUND_S"),
         (joining, "RETRY_S"),
         (peers, "DISCOVERY_S"),
-        (_ready_port, "PORT_POLL_S"),
+        (ready_port, "PORT_POLL_S"),
     ]:
         monkeypatch.setattr(module, name, 0.05)
     cluster, disk = Cluster(), SimDisk()
@@ -283,7 +283,7 @@ async def test_newcomer_without_a_token_waits_for_one_or_for_a_formed_directory(
 
 
 async def test_ready_port_opens_once_the_node_is_complete_and_closes_while_it_is_behind(monkeypatch):
-    monkeypatch.setattr(_ready_port, "PORT_POLL_S", 0.001)
+    monkeypatch.setattr(ready_port, "PORT_POLL_S", 0.001)
     incomplete, unready = ["joining"], [""]
 
     async def why_unready():

@@ -37,10 +37,10 @@ sys.addaudithook(fail)
 sys.exit(main())
 """
 IMPATIENT_PARENT = """
-from holdfast_common.servers import _systemd
+from holdfast_common.servers import systemd
 from holdfast_shard.__main__ import main
 
-_systemd.INCOMPLETE_CHECKS = 2
+systemd.INCOMPLETE_CHECKS = 2
 raise SystemExit(main())
 """
 
