@@ -74,7 +74,7 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
         principal=SimpleNamespace(tenant=2),
         pool=0,
         input=None,
-        is_router=False,
+        is_internal=False,
         serves_keys=False,
         asked=lambda: None,
         refuse=lambda group, request, refusal, *of: told.append(refusal),
