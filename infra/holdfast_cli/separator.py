@@ -1,4 +1,4 @@
-"""Separates the arguments of ``holdfast`` from those of the command or server that it runs."""
+"""Commands that examine their arguments before Typer parses them, mostly to separate those of another program."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from typer.core import TyperCommand
 
-from .exits import SignalExitCode
+from .exits import CommandError, Exit, SignalExitCode
 
 
 class ServerCommand(TyperCommand):
@@ -17,6 +17,19 @@ class ServerCommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         ctx.args = args
         return args
+
+
+class BackupCheck(TyperCommand):
+    """Names the command that restores a backup if ``--check`` is missing, whatever the other arguments are."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if {"--check", *ctx.help_option_names}.isdisjoint(args):
+            raise CommandError(
+                Exit.USAGE,
+                "'restore' only verifies a backup, with --check: to restore it, use 'holdfast init --from FILE' "
+                "(docs/operations/recovery.md#restore)",
+            )
+        return super().parse_args(ctx, args)
 
 
 class CommandRunner(TyperCommand):

@@ -60,8 +60,8 @@ JOINED_FILE = "joined"
 JOURNAL_MARKER_FILE = "begun"
 """A marker file that is created once the journal exists. If it is present, a missing journal means data loss."""
 CATCHING_UP_MARKER_FILE = "fresh"
-"""A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
-caught up."""
+"""A marker file in a data directory that ``node replace`` wrote, up to 0.12.0. It is removed when the node's replicas
+have caught up."""
 REMOVED_MARKER_FILE = "removed"
 """A marker file in the directory of one of several processes whose node has been removed from the cluster."""
 CAUGHT_UP_PREFIX = "caught-up-"
@@ -86,8 +86,8 @@ class Formation(FormationFile, frozen=True):
     tenants: tuple[Tenant, ...]
     """The operator and the built-in tenant, each with its first API key."""
     replaced: dict[int, str] = msgspec.field(default_factory=dict)
-    """The latest identity that ``holdfast node replace`` assigned to each replaced node. Such a node cannot vote
-    until it has caught up.
+    """The latest identity that ``node replace`` assigned to each replaced node, up to 0.12.0. Such a node cannot
+    vote until it has caught up.
 
     ``nodes`` is left unchanged because it is the genesis of the meta group. Every replica must start from the same
     genesis, whether it was created before or after the replacement.
@@ -315,10 +315,10 @@ def _check_tenants(tenants: Sequence[Tenant]) -> None:
             raise ValueError(f"tenant {tenant.number} has an invalid number or API key")
 
 
-def write_directory(formation: Formation, node: int, directory: Path, *, fresh: bool = False) -> None:
+def write_directory(formation: Formation, node: int, directory: Path) -> None:
     """Create the data directory of one node. Raise :class:`FormationError` if the directory is not empty."""
     with closing(create_directory(directory)) as disk:
-        fill_directory(disk, formation, node, fresh=fresh)
+        fill_directory(disk, formation, node)
 
 
 def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDisk:
@@ -341,17 +341,12 @@ def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDi
     return RealDisk(directory)
 
 
-def fill_directory(
-    disk: Disk, formation: Formation, node: int, *, fresh: bool = False, joined: NodeRecord | None = None
-) -> None:
+def fill_directory(disk: Disk, formation: Formation, node: int, *, joined: NodeRecord | None = None) -> None:
     """Write the files that a node needs for its first start into its empty data directory.
 
     ``joined`` is the record of a node that the formation does not list. The formation is written last, so a directory
     that has one is complete.
     """
-    if fresh:
-        # Write this file first, so that a partly created replacement can never start as a voting member.
-        disk.write_atomic(CATCHING_UP_MARKER_FILE, b"")
     disk.write_atomic(IDENTITY_FILE, (joined or formation.node(node)).identity.encode())
     if joined is not None:
         disk.write_atomic(JOINED_FILE, msgspec.json.encode(joined))
@@ -369,7 +364,7 @@ def open_directory(directory: Path) -> RealDisk:
         reason = _error_text(error)
     raise FormationError(
         f"cannot use data directory {directory}: {reason}; check the path and its permissions or, for a new node, "
-        "form a cluster first (holdfast node form) or use --join"
+        "use --join (docs/operations/deploy.md)"
     )
 
 
@@ -445,16 +440,14 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
     if node in formation.replaced and not had_journal and not disk.exists(CATCHING_UP_MARKER_FILE):
         raise FormationError(
             f"{disk.place} replaces a lost disk, but its file {CATCHING_UP_MARKER_FILE!r} is missing and it may not "
-            "have "
-            "caught up: replace this node again (docs/operations/recovery.md), do not start it"
+            "have caught up: replace this node again (docs/operations/recovery.md), do not start it"
         )
     # Once the layout has changed, a replica may have been deleted. The journal then shows which snapshots must exist.
     if formation.restored_from and not disk.exists(CATCHING_UP_MARKER_FILE) and not layout_version(disk):
         missing = sorted(formation.members_of(node).keys() - groups_with_snapshots(disk))
         if missing:
             raise FormationError(
-                f"{disk.place} has no snapshot of group {missing[0]}: copy all the files that 'holdfast restore' wrote "
-                "for this node or, if the node has run before, replace it (docs/operations/recovery.md)"
+                f"{disk.place} has no snapshot of group {missing[0]}: replace this node (docs/operations/recovery.md)"
             )
 
 

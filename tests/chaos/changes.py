@@ -18,7 +18,7 @@ from holdfast_common.protocol.layout import meta_replicas
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME, KeyRole
 
 from .cluster import NODES, ChaosCluster
-from .disk_faults import EXIT_DATA
+from .disk_faults import EXIT_DATA, flip_journal
 from .scene import FaultFailed, Scene
 
 T = TypeVar("T")
@@ -102,6 +102,19 @@ async def replace_node(scene: Scene) -> None:
     lost = await scene.node()
     await scene.cluster.until_spread()
     await scene.end(lost, signal.SIGKILL)
+    await _replace_disk(scene, lost)
+
+
+async def flip_and_replace(scene: Scene) -> None:
+    """Corrupt a node's journal, and then replace its disk as ``docs/operations/recovery.md`` describes."""
+    lost = await scene.node()
+    await scene.cluster.until_spread()
+    await flip_journal(scene, lost)
+    await _replace_disk(scene, lost)
+
+
+async def _replace_disk(scene: Scene, lost: int) -> None:
+    """Erase the data of a node that has ended, and let a new node join under its address."""
     shutil.rmtree(scene.cluster.data_of(lost))
     await _join(scene, lost)
     await _complete(scene, list(scene.cluster.nodes))

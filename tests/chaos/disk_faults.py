@@ -7,17 +7,12 @@ guaranteed to survive more.
 from __future__ import annotations
 
 import asyncio
-import json
-import shutil
 import signal
-import subprocess
-import sys
-from pathlib import Path
 from typing import Final
 
 from holdfast.cluster import ClusterError
 
-from .damage import fill, flip_synced, small_disk, tear_tail
+from .damage import Flip, fill, flip_synced, small_disk, tear_tail
 from .scene import READY_S, FaultFailed, Scene
 
 EXIT_DATA: Final = 3
@@ -91,30 +86,16 @@ async def tear_journal(scene: Scene) -> None:
 async def flip_and_restore(scene: Scene) -> None:
     """Flip a journal byte, check that the node refuses to start, then restore the byte and restart the node."""
     node = await scene.node()
-    await scene.end(node, signal.SIGKILL)
-    flip = await asyncio.to_thread(flip_synced, scene.cluster.data_of(node), scene.chance)
-    scene.say(f"{flip.path.name}, byte {flip.offset}")
-    await _refuses(scene, node)
+    flip = await flip_journal(scene, node)
     flip.apply()
     await scene.restart(node)
 
 
-async def flip_and_replace(scene: Scene) -> None:
-    """Flip a journal byte, then replace the disk offline as ``docs/operations/recovery.md`` describes."""
-    node = await scene.node()
-    await scene.cluster.until_spread()
+async def flip_journal(scene: Scene, node: int) -> Flip:
+    """Kill a node, flip a synced byte of its journal, and check that it refuses to start."""
     await scene.end(node, signal.SIGKILL)
     flip = await asyncio.to_thread(flip_synced, scene.cluster.data_of(node), scene.chance)
     scene.say(f"{flip.path.name}, byte {flip.offset}")
-    await _refuses(scene, node)
-    for peer in scene.peers(node):
-        await scene.end(peer, signal.SIGTERM)
-    await asyncio.to_thread(_replace, scene, node)
-    await scene.restart(*scene.cluster.nodes)
-    await _caught_up(scene, node)
-
-
-async def _refuses(scene: Scene, node: int) -> None:
     try:
         await asyncio.to_thread(scene.cluster.restart, node)
     except ClusterError:
@@ -123,26 +104,4 @@ async def _refuses(scene: Scene, node: int) -> None:
     scene.cluster.kill(node)  # A service would keep its other nodes running.
     if code != EXIT_DATA:
         raise FaultFailed(f"node {node} ended with code {code}, not {EXIT_DATA}, when a synced byte was flipped")
-
-
-def _replace(scene: Scene, node: int) -> None:
-    directory = scene.cluster.data_of(node)
-    new = directory.with_name(directory.name + ".new")
-    survivors = [str(scene.cluster.data_of(peer)) for peer in scene.peers(node)]
-    holdfast = str(Path(sys.executable).with_name("holdfast"))
-    for member, old in scene.cluster.members(node).items():
-        command = [holdfast, "node", "replace", "--node", str(member), "--out", str(new / old.relative_to(directory))]
-        command += [*survivors, str(new)] if new.exists() else survivors
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode != 0:
-            raise FaultFailed(f"node {member} could not be replaced: {done.stderr}")
-        assert json.loads(done.stdout)["node"] == member
-    shutil.rmtree(directory)
-    new.rename(directory)
-
-
-async def _caught_up(scene: Scene, node: int) -> None:
-    """Wait until the node has caught up. No other disk may be lost before then."""
-    async with asyncio.timeout(READY_S):
-        while any((directory / "fresh").exists() for directory in scene.cluster.members(node).values()):
-            await asyncio.sleep(0.05)
+    return flip

@@ -78,7 +78,6 @@ FAILURES = (
     Fault(disk_faults.fill_disk, Lane.NODES, 1, Need.MOUNT),
     Fault(disk_faults.tear_journal, Lane.NODES, 2),
     Fault(disk_faults.flip_and_restore, Lane.NODES, 1),
-    Fault(disk_faults.flip_and_replace, Lane.NODES, 1),
     Fault(process_faults.kill_router, Lane.ROUTERS, 3, is_tolerated=True),
     Fault(process_faults.term_router, Lane.ROUTERS, 1, is_tolerated=True),
     Fault(process_faults.stop_router, Lane.ROUTERS, 2, is_tolerated=True),
@@ -97,6 +96,7 @@ FAILURES = (
 )
 CHANGES = (
     Fault(changes.replace_node, Lane.NODES, 2),
+    Fault(changes.flip_and_replace, Lane.NODES, 1),
     Fault(changes.add_and_remove_node, Lane.NODES, 2),
     Fault(changes.change_replicas, Lane.NODES, 1),
     Fault(changes.change_groups, Lane.SLOTS, 3),

@@ -11,8 +11,9 @@ import pytest
 import holdfast
 from holdfast.cluster import Shape
 
+from .changes import flip_and_replace
 from .cluster import ChaosCluster
-from .disk_faults import flip_and_replace, flip_and_restore, tear_journal
+from .disk_faults import flip_and_restore, tear_journal
 from .scene import Scene
 from .workers import Workers
 

@@ -23,16 +23,11 @@ def options_by_command():
     """Return the options of each command and group. The servers parse their own."""
     found = {}
     for name, group in Commands().items():
-        members = {f"{name} {word}": each for word, each in getattr(group, "commands", {}).items()}
+        members = {f"{name} {word}": each for word, each in getattr(group, "commands", {}).items() if not each.hidden}
         for path, command in {name: group, **members}.items():
             found[path] = {"--help"}.union(*(each.opts + each.secondary_opts for each in command.params))
     (node,) = (each.choices for each in node_parser()._actions if isinstance(each, argparse._SubParsersAction))
-    servers = {
-        "router": router_parser(),
-        "node run": node["node"],
-        "node form": node["form"],
-        "node replace": node["replace"],
-    }
+    servers = {"router": router_parser(), "node run": node["node"]}
     return found | {path: set(parser._option_string_actions) for path, parser in servers.items()}
 
 

@@ -51,6 +51,7 @@ from tests.simulation.processes import (
 from tests.simulation.redis_line import ErrorReply, RedisLine
 from tests.simulation.watch import Terms, Watch
 from tests.simulation.world import World
+from tests.support.offline import write_restored
 
 T = TypeVar("T")
 
@@ -318,7 +319,7 @@ class Disaster:
             backup, addresses, replicas=replicas, closed_ms=int(TTL_S * 1000),
             rerun_windows=how.rerun_windows, now_ms=self._now_ms(how.restorer_ahead_s),
         )  # fmt: skip
-        restore.fill(disks)
+        write_restored(restore, disks)
         logs = self._logs_of(restore)
         self._nodes = [NodeMachine.formed(world, number, restore.formation, logs.watch_node) for number in disks]
         for node in self._nodes:

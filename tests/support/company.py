@@ -10,9 +10,10 @@ from typing import Any
 import trustme
 
 from holdfast_common.protocol.security.tls import any_node_name, router_name
+from tests.support.offline import form
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports, is_open
-from tests.system.integration.running import Deployment, holdfast
+from tests.system.integration.running import Deployment
 
 INTERFACES = ("listen", "http", "grpc", "resp", "ready")
 
@@ -27,7 +28,7 @@ class CompanyCluster(Deployment):
         for name, ca in self.cas.items():
             ca.cert_pem.write_to_path(self.file(name))
         shape = ("--nodes", f"127.0.0.1:{free_ports(1)[0]}", "--groups", "1", "--replicas", "1")
-        keys = json.loads(holdfast("node", "form", *shape, "--out", str(directory / "cluster")).stdout)
+        keys = form(*shape, "--out", str(directory / "cluster"))
         self.api_key, self.operator_key = keys["api_key"], keys["operator_key"]
         self._formation = directory / "cluster" / "formation.json"
         self.name = json.loads(self._formation.read_text())["cluster"]

@@ -15,10 +15,6 @@ from holdfast_common.protocol.redact import redacted_repr
 from holdfast_common.protocol.security.cluster_names import parse_cluster_name
 from holdfast_common.protocol.text.addresses import split_address
 
-MOVE_ADVICE: Final = (
-    "move each data directory to its host and delete the original: a copy that is started again after a disk is lost "
-    "can give a lock two holders"
-)
 _TEMPORARY_ERRNOS: Final = frozenset(
     {errno.EIO, errno.ENXIO, errno.ENODEV, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.ENOMEM, errno.ENFILE}
 )
@@ -101,7 +97,7 @@ def read_formation(path: Path) -> FormationFile:
 def unreadable_error(path: str, reason: str) -> FormationError:
     return FormationError(
         f"cannot read {path}: {reason}; check the path and its permissions or, if you have no cluster yet, "
-        "form a cluster first (holdfast node form)"
+        "found one with 'holdfast init' (docs/operations/deploy.md)"
     )
 
 

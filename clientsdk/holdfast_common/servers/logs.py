@@ -126,6 +126,6 @@ def log_start(log: logging.Logger, configuration: Configuration) -> None:
 
 
 def log_fatal(log: logging.Logger, code: int, error: Exception) -> None:
-    """Log a fatal error. Commands that have not configured logging, such as ``node form``, log nothing."""
+    """Log a fatal error. Commands that have not configured logging, such as ``form``, log nothing."""
     if logging.getLogger().handlers:
         log.critical("the server ends", extra={"why": str(error), "exit_code": code})

@@ -317,7 +317,7 @@ SETTINGS: Final = (
         parse=parse_path, map_path=_map_path, required=True,
     ),
     _file_setting(
-        "formation", (ROUTER,), "path of the formation.json of 'holdfast node form'", required=True,
+        "formation", (ROUTER,), "path of the formation.json of a formed cluster", required=True,
         alternatives=("join-token-file", "join-token"),
     ),
     Setting(

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import typer
 from typer.core import TyperCommand
 
-from holdfast_cli.separator import CommandRunner, ServerCommand
+from holdfast_cli.separator import BackupCheck, CommandRunner, ServerCommand
 
 LOCKS, ADMINISTRATION, SERVERS = "Locks", "Administration", "Servers"
 """The section headings of the help output."""
@@ -48,7 +48,7 @@ CATALOG: Final = {
     "certs": Entry(SERVERS, "certs.certs"),
     "upgrade": Entry(SERVERS, "upgrade.upgrade"),
     "backup": Entry(SERVERS, "backup.backup"),
-    "restore": Entry(SERVERS, "restore.restore"),
+    "restore": Entry(SERVERS, "restore.restore", BackupCheck),
     "cluster": Entry(SERVERS, "cluster.cluster"),
     "pool": Entry(SERVERS, "pools.pool"),
     "node": Entry(SERVERS, "servers.node", members=("nodes.token", "nodes.remove")),

@@ -19,13 +19,14 @@ from holdfast_cli.output import format_duration, note, print_json
 from holdfast_common.protocol.security.join_tokens import JoinToken
 from holdfast_common.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast_common.protocol.text.addresses import is_wildcard, join_address, split_address
+from holdfast_common.protocol.text.values import parse_path
 from holdfast_common.servers.formation import FormationError
-from holdfast_common.servers.settings import NODE, ROUTER, SettingError, configure
+from holdfast_common.servers.settings import NODE, ROUTER, SettingError, configure, reachable_address
 from holdfast_common.servers.startup import AddressUnavailable, require_plaintext
 from holdfast_common.servers.token_file import read_join_token
 
+from ._restoring import confirm_old_cluster_stopped, parse_closed_ms, restore_warnings
 from .backup import verify_backup
-from .restore import confirm_old_cluster_stopped, parse_closed_ms, parse_nodes, parse_out, restore_warnings
 from .servers import require_server_packages
 
 if TYPE_CHECKING:
@@ -129,7 +130,7 @@ def init(
     with _translated_errors(), raising_on_sigterm():
         settings = configure(NODE, options).values
         addresses, token, tls = _read_settings(settings, nodes)
-        path = Path(f"{token.cluster}.json") if out is None else parse_out(out)
+        path = Path(f"{token.cluster}.json") if out is None else _parse_out(out)
         if settings["data"] is not None and path.resolve().parent == settings["data"].resolve():
             raise typer.BadParameter(f"{path} must be outside the node's data directory", param_hint="--out")
 
@@ -154,6 +155,20 @@ def init(
     return Exit.OK
 
 
+def _parse_out(text: str) -> Path:
+    try:
+        return parse_path(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--out") from None
+
+
+def _parse_nodes(text: str) -> list[str]:
+    try:
+        return [reachable_address(address.strip()) for address in text.split(",")]
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--nodes") from None
+
+
 def _console_url(config: str | None, node_host: str, *, is_secure: bool) -> str:
     """Return the console's URL for a router with these settings on a node's host, or "" if it serves none."""
     try:
@@ -174,7 +189,7 @@ def _console_url(config: str | None, node_host: str, *, is_secure: bool) -> str:
 def _read_settings(settings: Mapping[str, Any], nodes: str | None) -> tuple[list[str], JoinToken, Certificates | None]:
     if not (nodes or settings["join"]):
         raise typer.BadParameter("the addresses of the nodes are missing: add --config with the nodes' settings")
-    addresses = parse_nodes(nodes or settings["join"])
+    addresses = _parse_nodes(nodes or settings["join"])
     if (token := read_join_token(settings, NODE)) is None:
         file = settings["join_token_file"]
         cause = f"{file} is missing or empty" if file else "the setting join-token-file is missing"

@@ -40,7 +40,7 @@ def recover(
             metavar="FILE",
             default_factory=lambda: None,
             show_default=False,
-            help="Path of formation.json, instead of --config, for a cluster from 'holdfast node form'.",
+            help="Path of formation.json, instead of --config, for a formed cluster.",
         ),
     ],
     join: Annotated[

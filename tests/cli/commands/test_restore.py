@@ -1,26 +1,27 @@
-"""Tests the options, questions and output of ``holdfast restore``."""
+"""Tests ``holdfast restore --check``, and the options and warnings of ``holdfast init --from``."""
 
 from __future__ import annotations
 
 import contextlib
 import io
 import json
-import signal
 import time
 from pathlib import Path
 
 import pytest
 
+from holdfast_cli.commands._restoring import restore_warnings
+from holdfast_cli.commands.backup import verify_backup
 from holdfast_cli.program import run_program
 from holdfast_common.protocol.redis_keys import FOREVER
-from holdfast_shard.backup import restore
+from holdfast_common.protocol.security.join_tokens import new_join_token
 from holdfast_shard.backup.file import BackupWriter, Part
-from holdfast_shard.formation import new_formation, read_formation
+from holdfast_shard.formation import new_formation
 from holdfast_shard.machine import LockMachine, MetaMachine
 from tests.shard.machine.driver import Cluster
 from tests.shard.machine.key_driver import create
 
-RESTORE = ["restore", "backup", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", "out"]
+RESTORE = ["init", "--from", "backup", "--nodes", "127.0.0.1:7001", "--join-token-file", "token", "--out", "out"]
 
 
 class Terminal(io.StringIO):
@@ -42,21 +43,14 @@ def _backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         writer.add(Part(1, 1_849_999_000_000), group.machine.export())
         writer.add(Part(0, 1_849_999_000_000), MetaMachine(formation.meta()).export())
         writer.finish()
+    Path("token").write_text(new_join_token("prod").text)
 
 
-@pytest.mark.parametrize(("closed_for", "warns"), [("30s", False), ("0s", True)])
-def test_restore_prints_its_result_and_warns_of_a_short_closed_time(
-    closed_for: str, warns: bool, capfd: pytest.CaptureFixture[str]
-) -> None:
-    assert run_program([*RESTORE, "--closed-for", closed_for, "--yes", "--json"]) == 0
-    result = json.loads(capfd.readouterr().out)
-    assert " ".join(result) == "cluster formation closed_ms token_floor backup keys_without_ttl warnings"
-    assert result["keys_without_ttl"] == [{"tenant": "default", "name": "forever"}]
-    formation = read_formation(Path(result["formation"]))
-    assert (formation.cluster, formation.restored_from) == (result["cluster"], result["backup"]["cluster"])
-    assert any("revoked" in warning for warning in result["warnings"])
-    assert any("two clients can hold the same lock" in warning for warning in result["warnings"]) == warns
-    assert all(path.stat().st_mode & 0o077 == 0 for path in Path("out").rglob("*"))
+@pytest.mark.parametrize(("closed_ms", "warns"), [(30_000, False), (29_999, True)])
+def test_restore_warns_of_revoked_keys_and_of_a_short_closed_time(closed_ms: int, warns: bool) -> None:
+    warnings = restore_warnings(verify_backup(Path("backup")), closed_ms, rerun_windows=False)
+    assert any("revoked" in warning for warning in warnings)
+    assert any("two clients can hold the same lock" in warning for warning in warnings) == warns
 
 
 @pytest.mark.parametrize(
@@ -65,11 +59,7 @@ def test_restore_prints_its_result_and_warns_of_a_short_closed_time(
         (["--yes"], 64, "--closed-for is required"),
         (["--closed-for", "soon", "--yes"], 64, "--closed-for"),
         (["--closed-for", "31d", "--yes"], 64, "between 0 and 30 days"),
-        (["--closed-for", "1m"], 64, "confirm with --yes"),
-        (["--closed-for", "1m", "--check"], 64, "--check writes nothing"),
         (["--closed-for", "1m", "--yes", "--nodes", "nowhere"], 64, "--nodes"),
-        (["--closed-for", "1m", "--yes", "--replicas", "3"], 1, "3 replicas need at least 3 nodes"),
-        (["--closed-for", "1m", "--yes", "--out", "backup"], 1, "cannot create"),
     ],
 )
 def test_invalid_options_are_refused_before_anything_is_written(
@@ -80,11 +70,6 @@ def test_invalid_options_are_refused_before_anything_is_written(
     assert not Path("out").exists()
 
 
-def test_restore_without_options_names_init(capfd: pytest.CaptureFixture[str]) -> None:
-    assert run_program(["restore", "backup"]) == 64
-    assert "holdfast init --from" in capfd.readouterr().err
-
-
 def test_truncated_backup_is_refused_before_anything_is_written(capfd: pytest.CaptureFixture[str]) -> None:
     Path("backup").write_bytes(Path("backup").read_bytes()[:-1])
     assert run_program([*RESTORE, "--closed-for", "1m", "--yes"]) == 78
@@ -92,55 +77,23 @@ def test_truncated_backup_is_refused_before_anything_is_written(capfd: pytest.Ca
     assert not Path("out").exists()
 
 
-def test_restore_asks_first_and_never_overwrites_a_cluster(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr("sys.stdin", Terminal("n\ny\n"))
-    assert run_program([*RESTORE, "--closed-for", "1m"]) != 0
-    assert not Path("out").exists()
-    assert run_program([*RESTORE, "--closed-for", "1m"]) == 0
-    assert "grants nothing for 1.0 min" in capfd.readouterr().out
-    formation = Path("out/formation.json").read_bytes()
-    assert run_program([*RESTORE, "--closed-for", "1m"]) == 1
-    assert "already exists" in capfd.readouterr().err
-    assert Path("out/formation.json").read_bytes() == formation
-
-
-@pytest.mark.parametrize("step", ["fill_directory", "write_formation"])
-def test_restore_that_gets_sigterm_removes_its_files_and_can_be_repeated(
-    step: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write, handler = getattr(restore, step), signal.getsignal(signal.SIGTERM)
-
-    def write_and_terminate(*arguments: object) -> None:
-        write(*arguments)
-        assert signal.getsignal(signal.SIGTERM) != handler, "SIGTERM would end the process without any cleanup"
-        signal.raise_signal(signal.SIGTERM)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(restore, step, write_and_terminate)
-        assert run_program([*RESTORE, "--closed-for", "1m", "--yes"]) == 128 + signal.SIGTERM
-    assert signal.getsignal(signal.SIGTERM) == handler
-    assert list(Path("out").iterdir()) == []
-    assert run_program([*RESTORE, "--closed-for", "1m", "--yes"]) == 0
-
-
 def test_check_shows_the_contents_and_writes_nothing(capfd: pytest.CaptureFixture[str]) -> None:
     assert run_program(["restore", "backup", "--check", "--json"]) == 0
     assert json.loads(capfd.readouterr().out)["longest_lease_ms"] == 30_000
-    assert list(Path().iterdir()) == [Path("backup")]
+    assert sorted(Path().iterdir()) == [Path("backup"), Path("token")]
 
 
-def test_dash_restores_from_standard_input(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
-    command = ["restore", "-", *RESTORE[2:], "--closed-for", "1m", "--yes", "--json"]
+def test_dash_reads_the_backup_from_standard_input(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    command = ["restore", "-", "--check", "--json"]
     data = Path("backup").read_bytes()
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data[:-1])))
     assert run_program(command) == 78
     assert "standard input is truncated" in capfd.readouterr().err
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
     assert run_program(command) == 0
-    assert json.loads(capfd.readouterr().out)["backup"]["file"] == "-"
-    assert Path("out/node-1").is_dir()
+    assert json.loads(capfd.readouterr().out)["file"] == "-"
 
 
 def test_file_named_dash_is_read_through_its_directory() -> None:

@@ -13,7 +13,7 @@ from holdfast_common.protocol.installation import install_command
 from tests.system.integration.running import holdfast
 
 
-@pytest.mark.parametrize("command", ["router", "node form", "node run", "node replace"])
+@pytest.mark.parametrize("command", ["router", "node run"])
 def test_server_help_shows_holdfast_command_name(command: str) -> None:
     done = holdfast(*command.split(), "--help")
     assert (done.returncode, done.stderr) == (0, "")
@@ -43,4 +43,24 @@ def test_missing_server_dependencies_give_install_hint(
     assert run_program(["node", "run", "--help"]) == 78
     assert install_command("server") in capfd.readouterr().err
     assert run_program(["node", "--help"]) == 0
-    assert "replace" in capfd.readouterr().out
+    assert "remove" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("command", "successor"),
+    [
+        ("node form --nodes 127.0.0.1:7001 --replicas 1 --out out", "holdfast init"),
+        ("node form --help", "holdfast init"),
+        ("node replace --node 2 --out out node-1 node-3", "holdfast node run --join"),
+        ("restore backup --nodes 127.0.0.1:7001 --out out --closed-for 1m --yes", "holdfast init --from"),
+        ("restore --out=out --nodes=127.0.0.1:7001 backup", "holdfast init --from"),
+        ("restore backup", "holdfast init --from"),
+    ],
+)
+def test_removed_command_names_its_successor_and_writes_nothing(command, successor, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    assert run_program(command.split()) == 64
+    output = capfd.readouterr()
+    (line,) = output.err.splitlines()
+    assert successor in line
+    assert (output.out, list(tmp_path.iterdir())) == ("", [])

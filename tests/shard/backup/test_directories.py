@@ -15,7 +15,7 @@ import pytest
 from holdfast_cli.program import run_program
 from holdfast_common.protocol.frames import MarkKind
 from holdfast_shard.backup.file import Backup
-from holdfast_shard.formation import write_directory
+from holdfast_shard.formation import CATCHING_UP_MARKER_FILE, write_directory
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.raft.disk import RealDisk
 from tests.shard.backup.history import TAKEN_MS, Group, History
@@ -160,7 +160,8 @@ def test_time_of_directory_is_between_formation_and_present_and_shows_clock_that
 
 
 def test_empty_replacement_does_not_count_as_meta_group(tmp_path, history, backup) -> None:
-    write_directory(history.formation, 1, tmp_path / "node", fresh=True)
+    write_directory(history.formation, 1, tmp_path / "node")
+    (tmp_path / "node" / CATCHING_UP_MARKER_FILE).touch()
     code, _, err = backup(tmp_path / "node", options=["--yes"])
     assert (code, "no directory has a replica of the meta group" in err) == (1, True)
     assert backup(tmp_path / "node", options=["--fill", history.back_up(tmp_path / "earlier")])[0] == 0

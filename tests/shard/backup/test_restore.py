@@ -23,17 +23,18 @@ from holdfast_shard.backup.restore import Restore
 from holdfast_shard.backup.summary import summarize
 from holdfast_shard.formation import (
     FormationError,
+    create_directory,
     load_directory,
     new_formation,
-    open_directory,
     require_journal,
     unpack_slots,
 )
 from holdfast_shard.machine import META_GROUP, Control, LockMachine, MetaMachine, build_entry
-from holdfast_shard.raft.disk_errors import DiskFull
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import PLENTY, Client, Cluster, Op, frame, section
 from tests.shard.machine.key_driver import create, delete, found, state, update
+from tests.simulation.disk import SimDisk
+from tests.support.offline import write_restored
 
 GATE, WINDOW, OFFER = MarkKind.GATE, MarkKind.WINDOW, MarkKind.OFFER
 TAKEN_MS = 1_850_000_000_000
@@ -355,29 +356,13 @@ def test_restore_with_an_implausible_clock_is_refused(cluster: Machines) -> None
 
 
 def test_directory_without_its_snapshots_is_refused(cluster: Machines, tmp_path: Path) -> None:
-    with Backup(cluster.back_up()) as backup:
-        restore_of(backup).write(tmp_path / "out")
-    with closing(open_directory(tmp_path / "out" / "node-2")) as disk:
+    with Backup(cluster.back_up()) as backup, closing(create_directory(tmp_path / "node-2")) as disk:
+        write_restored(restore_of(backup), {1: SimDisk(), 2: disk, 3: SimDisk()})
         formation, _ = load_directory(disk)
         require_journal(disk, formation, 2, has_journal=False)
-        next((tmp_path / "out" / "node-2").glob("snapshot-1-*")).unlink()
+        next((tmp_path / "node-2").glob("snapshot-1-*")).unlink()
         with pytest.raises(FormationError, match="has no snapshot of group 1"):
             require_journal(disk, formation, 2, has_journal=False)
-
-
-@pytest.mark.parametrize(("error", "raised"), [(DiskFull, FormationError), (KeyboardInterrupt, KeyboardInterrupt)])
-def test_failed_restore_leaves_nothing_and_can_be_repeated(
-    cluster: Machines, tmp_path: Path, error: type[BaseException], raised: type[BaseException]
-) -> None:
-    def fail(group: int) -> None:
-        if group == 1:
-            raise error
-
-    with Backup(cluster.back_up()) as backup:
-        with pytest.raises(raised):
-            restore_of(backup).write(tmp_path / "out", fail)
-        assert not list((tmp_path / "out").iterdir())
-        assert restore_of(backup).write(tmp_path / "out").is_file()
 
 
 def test_sample_backup_is_restored_with_its_marks_and_nothing_else() -> None:

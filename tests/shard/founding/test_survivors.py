@@ -15,7 +15,7 @@ from holdfast_common.protocol.security.join_tokens import new_join_token
 from holdfast_common.protocol.text.addresses import split_address
 from holdfast_common.servers.credentials import fetch_formation
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
-from holdfast_shard.formation import Formation, fill_directory, load_directory
+from holdfast_shard.formation import CATCHING_UP_MARKER_FILE, Formation, fill_directory, load_directory
 from holdfast_shard.founding import procedure
 from holdfast_shard.founding.drafts import NewClusterDraft, RestoreDraft
 from holdfast_shard.founding.errors import TimedOut
@@ -44,7 +44,9 @@ def _formation(addresses: list[str]) -> Formation:
 @asynccontextmanager
 async def _running(formation: Formation, number: int, *, fresh: bool = False) -> AsyncIterator[Node]:
     disk = SimDisk()
-    fill_directory(disk, formation, number, fresh=fresh)
+    fill_directory(disk, formation, number)
+    if fresh:
+        disk.write_atomic(CATCHING_UP_MARKER_FILE, b"")
     node = Node(NodeEnvironment(disk))
     await node.run()
     try:

@@ -37,7 +37,7 @@ from holdfast_shard.formation import (
 )
 from holdfast_shard.raft.disk import Disk, RealDisk
 from holdfast_shard.raft.disk_errors import DiskFull
-from holdfast_shard.replacement import replace_node
+from tests.support.replacement import replace_node
 
 ADDRESSES = ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 
@@ -259,20 +259,11 @@ def test_replacing_a_node_leaves_the_initial_state_of_the_meta_group_unchanged(t
     assert record.identity != formation.node(2).identity
 
 
-def test_formation_records_all_replaced_nodes(tmp_path: Path) -> None:
-    _, paths = formed(tmp_path)
-    replace_node(2, [paths[0], paths[2]], tmp_path / "second")
-    replace_node(3, [paths[0], tmp_path / "second"], tmp_path / "third")
-    replace_node(2, [paths[0], tmp_path / "third"], tmp_path / "again")
-    assert load_directory(RealDisk(tmp_path / "again"))[0].replaced.keys() == {2, 3}
-
-
 class Directories:
     """Records the file names in each directory at its last sync. Only these are certain to survive a power loss."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kept: dict[Path, set[str]] = {}
-        self.at_sync: Callable[[], None] = lambda: None
         fsync = os.fsync
 
         def remember(fd: int) -> None:
@@ -280,7 +271,6 @@ class Directories:
             if stat.S_ISDIR(os.fstat(fd).st_mode):
                 path = Path(os.readlink(f"/proc/self/fd/{fd}"))
                 self.kept[path] = set(os.listdir(path))
-                self.at_sync()
 
         monkeypatch.setattr(os, "fsync", remember)
 
@@ -300,29 +290,6 @@ def test_created_directories_and_markers_survive_power_loss(tmp_path: Path, monk
     assert CATCHING_UP_MARKER_FILE not in directories.kept[new]
 
 
-def test_replacing_node_syncs_surviving_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    _, paths = formed(tmp_path)
-    directories = Directories(monkeypatch)
-    replace_node(2, [paths[0], paths[2]], tmp_path / "new")
-    assert {paths[0], paths[2]} <= directories.kept.keys()
-
-
-def test_marker_file_of_a_new_directory_is_synced_before_the_node_identity_is_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _, paths = formed(tmp_path)
-    directories = Directories(monkeypatch)
-    new = tmp_path / "new"
-
-    def look() -> None:
-        if (new / IDENTITY_FILE).exists():
-            assert CATCHING_UP_MARKER_FILE in directories.kept[new]
-
-    directories.at_sync = look
-    replace_node(2, [paths[0], paths[2]], new)
-    assert (new / IDENTITY_FILE).exists()
-
-
 def test_formation_is_written_completely_despite_short_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     formation, *_ = new_formation(ADDRESSES, 2, 3, 0)
     write = os.write
@@ -336,7 +303,8 @@ def test_updating_marker_on_full_disk_raises_disk_full(
     doing: Callable[[Disk], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     formation, *_ = new_formation(ADDRESSES, 2, 3, 0)
-    write_directory(formation, 1, tmp_path, fresh=True)
+    write_directory(formation, 1, tmp_path)
+    (tmp_path / CATCHING_UP_MARKER_FILE).touch()
 
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -345,12 +313,3 @@ def test_updating_marker_on_full_disk_raises_disk_full(
         monkeypatch.setattr(os, call, full)
     with pytest.raises(DiskFull, match="disk full"):
         doing(RealDisk(tmp_path))
-
-
-def test_replacing_a_node_requires_the_directories_of_all_surviving_nodes_of_the_same_cluster(tmp_path: Path) -> None:
-    _, paths = formed(tmp_path / "one")
-    _, others = formed(tmp_path / "two")
-    with pytest.raises(FormationError, match="must be those of the surviving nodes"):
-        replace_node(2, [paths[0]], tmp_path / "new")
-    with pytest.raises(FormationError, match="different clusters"):
-        replace_node(2, [paths[0], others[2]], tmp_path / "new")

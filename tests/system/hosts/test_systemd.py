@@ -13,7 +13,7 @@ import pytest
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.integration.examples import blocks, commands
-from tests.system.released.checkout import RELEASE_0_11, check_out
+from tests.system.released.checkout import LAST_RELEASE, check_out
 
 from .debian import debian_as_root
 from .machines import HOSTS, Site, remote, running_site
@@ -122,7 +122,7 @@ def test_only_a_restore_loses_locks(site: Site, checkout: Path, wheels: Path) ->
 def test_formed_hosts_of_the_release_upgrade_and_change_to_the_shared_settings_without_losing_locks(
     site: Site, checkout: Path, wheels: Path, tmp_path: Path
 ) -> None:
-    old = check_out(RELEASE_0_11, tmp_path / "old")
+    old = check_out(LAST_RELEASE, tmp_path / "old")
     old_install, *_ = blocks((old / DEPLOY).read_text().partition("\n## Install\n")[2], "sh")
     site.boot(old, old_install, {"/checkout": checkout, "/wheels": wheels})
     names = [f"host-{host}.example" for host in HOSTS]

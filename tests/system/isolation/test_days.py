@@ -6,7 +6,6 @@ import csv
 import io
 import json
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,11 +15,11 @@ import httpx
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.cluster.forming import free_ports
 from holdfast.v1 import admin_pb2 as pb
 from tests.router.grpc.calling import Api
 from tests.support.history import WITH_HISTORY
 from tests.support.polling import wait_until
+from tests.support.restoring import RestoredCluster
 from tests.system.integration import running
 
 pytestmark = pytest.mark.long
@@ -146,12 +145,10 @@ def test_restore_is_shown_and_a_reused_number_inherits_no_days(tmp_path: Path) -
         before = ask(cluster, "usage.list", tenant="later")["tenants"][0]
         ask(cluster, "tenant.suspend", tenant="later")
         ask(cluster, "tenant.delete", tenant="later")
-    options = "--nodes", f"127.0.0.1:{free_ports(1, reserve=True)[0]}", "--replicas", "1", "--closed-for", "1s", "--yes"
-    assert running.holdfast("restore", backup, "--out", str(new), *options).returncode == 0
-    shutil.copy(old / "local.json", new)
-    for file in old.glob("node-1/history*"):
-        shutil.copy(file, new / "node-1")
-    with LocalCluster(new, **WITH_HISTORY) as cluster:
+    keys = {"operator_key": cluster.operator_key, "api_key": cluster.api_key}
+    with RestoredCluster(
+        backup, new, closed_for="1s", history=old.glob("node-1/history*"), **keys, **WITH_HISTORY
+    ) as cluster:
         key = new_tenant(cluster, "later", 0)
         result = command(cluster, "usage", "--tenant", "later", "--json")
         (after,) = json.loads(result.stdout)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,6 @@ import pytest
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.cluster.forming import free_ports
 from holdfast.errors import NotFound
 from holdfast.v1 import admin_pb2 as pb
 from tests.router.grpc.calling import Api
@@ -28,6 +26,7 @@ from tests.support.history import (
     records_of,
     stats_of,
 )
+from tests.support.restoring import RestoredCluster
 from tests.system.integration import running
 
 pytestmark = pytest.mark.long
@@ -168,12 +167,10 @@ def test_restore_keeps_the_history_of_its_tenants_and_hides_that_of_a_reused_num
         assert running.holdfast("backup", backup, environment=os.environ | cluster.environment).returncode == 0
         lose_and_time_out(cluster, busy_tenant(cluster, "later"), "secret")
         number = operate(cluster, "tenant.show", tenant="later")["number"]
-    options = "--nodes", f"127.0.0.1:{free_ports(1, reserve=True)[0]}", "--replicas", "1", "--closed-for", "1s", "--yes"
-    assert running.holdfast("restore", backup, "--out", str(new), *options).returncode == 0
-    shutil.copy(old / "local.json", new)
-    for file in old.glob("node-1/history*"):
-        shutil.copy(file, new / "node-1")
-    with LocalCluster(new, **WITH_HISTORY) as cluster:
+    keys = {"operator_key": cluster.operator_key, "api_key": cluster.api_key}
+    with RestoredCluster(
+        backup, new, closed_for="1s", history=old.glob("node-1/history*"), **keys, **WITH_HISTORY
+    ) as cluster:
         made = operate(cluster, "tenant.create", id="later")
         assert made["tenant"]["number"] == number
         assert_no_activity(cluster, made["api_key"])

@@ -12,6 +12,7 @@ import pytest
 from holdfast_shard.recorder.channel import FILE
 from tests.support.history import recorder_of
 from tests.support.optional import needs
+from tests.support.replacement import replace_node
 
 from .watched import NODES, PATIENCE_S, WatchedCluster, eventually
 
@@ -131,8 +132,7 @@ def test_alerts_fire_for_diverged_replica_and_restore_from_backup(cluster: Watch
             backup.rename(data)
         cluster.fires("HoldfastReplicaLostEntries", group=1)
         cluster.status_says(1, f"node {node} has lost entries of group 1")
-        with cluster.killed(*NODES):  # the cure of both runbooks
+        with cluster.killed(*NODES):  # A node that joined would have a new number, for which there is no relay.
             shutil.rmtree(data)
-            survivors = [str(cluster.directory / f"node-{other}") for other in NODES if other != node]
-            cluster.command("node", "replace", "--node", str(node), "--out", str(data), *survivors)
+            replace_node(node, [cluster.directory / f"node-{other}" for other in NODES if other != node], data)
         cluster.status_says(0)

@@ -1,4 +1,4 @@
-"""Guards against directories of ``holdfast node form`` and ``holdfast restore`` that are copied to a host again.
+"""Guards against the first directories of a formed cluster being copied to a host again.
 
 Such a copy has the identity of a node, but not its votes and entries. A majority of copies could grant locks that are
 still held. Only a node that has kept its disk can tell (``old_copies.py``), so a directory that first runs long after

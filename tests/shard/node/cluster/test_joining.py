@@ -36,10 +36,10 @@ from holdfast_shard.node.cluster.members import MEMBERS_FILE
 from holdfast_shard.node.control import controller
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node, NodeRemoved
-from holdfast_shard.replacement import Replacement
 from tests.simulation.disk import SimDisk
 from tests.support.polling import until
 from tests.support.ports import free_addresses
+from tests.support.replacement import Replacement
 
 
 class Cluster:

@@ -1,4 +1,4 @@
-"""Directories of `holdfast node form` that first run long after they were written."""
+"""Directories of a formed cluster that first run long after they were written."""
 
 import logging
 
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol.changes import CreateJoinToken
 from holdfast_common.protocol.layout import genesis_layout
-from holdfast_shard.formation import JOURNAL_MARKER_FILE, fill_directory, new_formation
+from holdfast_shard.formation import CATCHING_UP_MARKER_FILE, JOURNAL_MARKER_FILE, fill_directory, new_formation
 from holdfast_shard.node.cluster.late_start import LATE_AFTER_S, LATE_MARKER_FILE, LateStart, note_late_start
 from holdfast_shard.node.cluster.old_copies import OldCopy
 from tests.simulation.disk import SimDisk
@@ -85,7 +85,9 @@ async def test_founder_that_kept_its_disk_stops_copies_of_a_cluster_that_has_jus
 )
 def test_only_a_late_directory_that_may_be_a_copy_is_marked(changes, fresh, now_s, is_late):
     disk = SimDisk()
-    fill_directory(disk, replace(FORMATION, **changes), 1, fresh=fresh)
+    fill_directory(disk, replace(FORMATION, **changes), 1)
+    if fresh:
+        disk.write_atomic(CATCHING_UP_MARKER_FILE, b"")
     note_late_start(disk, now_s)
     assert disk.exists(LATE_MARKER_FILE) == is_late
 

@@ -21,9 +21,8 @@ from holdfast_common.protocol.admin.backup import OpenSnapshot, ReadSnapshot, de
 from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.messages import Msg
 from tests.shard.node.processes import Caller, until_leads
-from tests.support.ports import free_addresses
+from tests.support.restoring import RestoredCluster
 from tests.system.integration import running
-from tests.system.released.samples import serving
 
 
 def back_up(path: Path, *options: str, **settings: str) -> dict[str, object]:
@@ -71,16 +70,14 @@ async def test_backup_with_two_pools_is_restored_and_gets_a_third(tmp_path: Path
         operator_key = cluster.operator_key
     for found in (online, back_up(tmp_path / "offline", "--data", str(tmp_path / "data" / "node-1"))):
         assert (found["groups"], found["marks"], found["slots_missing"]) == (4, 40, 0)
-    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "1s", "--yes", "--json"]
-    done = running.holdfast("restore", str(tmp_path / "file"), "--out", str(tmp_path / "new"), *options)
-    with serving(tmp_path / "new") as url:
-        async with holdfast.admin.connect(url, operator_key) as admin:
+    with RestoredCluster(tmp_path / "file", tmp_path / "new", operator_key=operator_key, closed_for="1s") as new:
+        async with new.admin() as admin:
             await admin.create_pool("west", groups=1)
             await admin.wait_until_settled()
             gates[(await admin.create_tenant("later", pool="west")).api_key] = None
         for key, value in gates.items():
-            async with holdfast.connect(url, key) as client, client.lock("a") as lock:
-                assert lock.token > json.loads(done.stdout)["token_floor"]
+            async with holdfast.connect(new.url, key) as client, client.lock("a") as lock:
+                assert lock.token > new.result["token_floor"]
                 marks = [mark.value for name in names for mark in (await client.get(name)).marks]
                 assert marks == ([value] * len(names) if value else [])
 
@@ -118,17 +115,10 @@ async def test_cluster_whose_only_node_has_joined_over_tls_is_backed_up_and_rest
         assert back_up(tmp_path / "online", **cluster.environment)["marks"] == 20
     (joined,) = (tmp_path / "data").glob("joined-*")
     assert back_up(tmp_path / "offline", "--data", str(joined))["marks"] == 20
-    new, servers = tmp_path / "new", running.Deployment()
-    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "0s", "--out", str(new), "--yes"]
-    assert running.holdfast("restore", str(tmp_path / "offline"), *options).returncode == 0
-    try:
-        servers.run("node", "node", "run", "--data", str(new / "node-1"))
-        address = servers.run("router", "router", "--formation", str(new / "formation.json"), "--listen", "127.0.0.1:0")
-        async with holdfast.connect(f"holdfast://{address}", api_key) as client:
+    with RestoredCluster(tmp_path / "offline", tmp_path / "new", operator_key=cluster.operator_key) as new:
+        async with holdfast.connect(new.url, api_key) as client:
             with pytest.raises(TokenTooOld):
                 await client.gate("gate-7", 4)
-    finally:
-        servers.stop()
 
 
 @pytest.mark.long

@@ -175,7 +175,7 @@ def test_http_error_hides_a_misplaced_key(service: LocalCluster) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("command", ["router --formation f", "node run --data d", "node replace --node"])
+@pytest.mark.parametrize("command", ["router --formation f", "node run --data d"])
 def test_usage_error_of_server_hides_a_misplaced_key(command: str) -> None:
     done = running.holdfast(*command.split(), KEY)
     assert (done.returncode, "<hidden>" in done.stderr, SECRET in done.stderr) == (2, True, False)

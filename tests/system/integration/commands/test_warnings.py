@@ -71,15 +71,6 @@ def test_advice_of_an_empty_history_keeps_the_tenant(shell):
     assert shell.advice() == "holdfast locks lost --name unused --since 14d --tenant default"
 
 
-def test_advice_of_restore_keeps_the_ca(shell, tmp_path):
-    shell.run(f"certs --cluster old --out {tmp_path}/tls")
-    trusted = (tmp_path / "tls/authority.pem").read_text()
-    shell.run(f"backup {tmp_path}/backup")
-    shell.run(f"restore {tmp_path}/backup --nodes 127.0.0.1:1 --replicas 1 --out {tmp_path}/new --closed-for 1m --yes")
-    shell.run(shell.advice().replace("DIR", f"{tmp_path}/tls"))
-    assert (tmp_path / "tls/authority.pem").read_text() == trusted
-
-
 @pytest.mark.parametrize(("setting", "pid"), [("", 0), ("pid=999999999", 999999999)])
 def test_timeout_names_a_pipelines_pid_only_if_the_job_has_set_it(shell, cluster, setting, pid):
     shell.export(HOLDFAST_PROCESS=setting)

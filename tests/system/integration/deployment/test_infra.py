@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from tests.support.offline import form
 from tests.support.ports import free_ports
 from tests.system.integration.infra import INFRA, agent_running, replaced, with_lock
 from tests.system.integration.running import Deployment, formation, holdfast
@@ -53,7 +54,7 @@ def test_systemd_starts_end_on_the_first_host_and_report_when_the_cluster_is_up(
     for unit in ("node", "node@", "router"):
         assert "\nType=notify\n" in (INFRA / "systemd" / f"holdfast-{unit}.service").read_text()
     nodes, out = ",".join(f"127.0.0.1:{port}" for port in free_ports(3)), tmp_path / "cluster"
-    holdfast("node", "form", "--nodes", nodes, "--groups", "1", "--out", str(out))
+    form("--nodes", nodes, "--groups", "1", "--out", str(out))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NOTIFY_SOCKET", "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import offline
 from tests.support.ports import free_ports
-from tests.system.integration.running import holdfast
 
 UNITS = Path(__file__).parents[4] / "infra" / "systemd"
 WITHOUT_RESOLVER = """
@@ -47,7 +47,7 @@ raise SystemExit(main())
 
 def form(folder):
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    holdfast("node", "form", "--nodes", address, "--groups", "1", "--replicas", "1", "--out", str(folder))
+    offline.form("--nodes", address, "--groups", "1", "--replicas", "1", "--out", str(folder))
 
 
 @pytest.mark.long
@@ -67,7 +67,7 @@ def test_unit_restarts_after_a_resolver_failure_but_not_after_an_invalid_setting
             command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60, check=False
         )
 
-    holdfast("node", "form", "--nodes", "localhost:7001", "--groups", "1", "--replicas", "1", "--out", str(tmp_path))
+    offline.form("--nodes", "localhost:7001", "--groups", "1", "--replicas", "1", "--out", str(tmp_path))
     unit = dict(re.findall(r"^(\w+)=(.*)$", (UNITS / f"holdfast-{server}.service").read_text(), re.MULTILINE))
     final = unit["RestartPreventExitStatus"].split()
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("always", "0")

@@ -16,9 +16,8 @@ import holdfast.admin
 from holdfast.admin import Admin
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.errors import QuotaExceeded
-from tests.support.ports import free_addresses
+from tests.support.restoring import RestoredCluster
 from tests.system.integration import running
-from tests.system.released import samples
 
 pytestmark = pytest.mark.long
 
@@ -109,19 +108,13 @@ async def test_session_counts_once_after_a_restore(cluster: LocalCluster, create
     """The restored formation lists the groups of both pools, and most groups of the wide one start without a share."""
     tenants = [await create_tenant(3, pool) for pool in ("default", "wide")]
     assert all([(await tenant.open()).is_success for tenant in tenants])  # These sessions are not restored.
-    backup, out = str(tmp_path / "backup"), tmp_path / "restored"
-    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "1s", "--yes"]
-    for command in (["backup", backup], ["restore", backup, "--out", str(out), *options]):
-        done = running.holdfast(*command, environment={**os.environ, **cluster.environment})
-        assert done.returncode == 0, done.stderr
-    ports = ("--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--grpc", "")
-    with (
-        samples.running("node", "run", "--data", out / "node-1"),
-        samples.running("router", "--formation", out / "formation.json", *ports) as router,
-    ):
+    backup = str(tmp_path / "backup")
+    done = running.holdfast("backup", backup, environment={**os.environ, **cluster.environment})
+    assert done.returncode == 0, done.stderr
+    with RestoredCluster(backup, tmp_path / "restored", operator_key=cluster.operator_key, closed_for="1s") as new:
         async with (
-            holdfast.admin.connect(f"holdfast://{router['address']}", cluster.operator_key) as admin,
-            httpx.AsyncClient(base_url=f"http://{router['http']}", timeout=30) as http,
+            new.admin() as admin,
+            httpx.AsyncClient(base_url=new.http_url, timeout=30) as http,
         ):
             await admin.wait_until_settled()
             for old in tenants:

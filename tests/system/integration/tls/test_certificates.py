@@ -29,6 +29,7 @@ from holdfast_common.protocol.stream import Splitter, pack
 from holdfast_shard.formation import new_formation, write_formation
 from holdfast_shard.node.cluster.joining import JoinRefused, JoinSettings, join
 from tests.simulation.disk import SimDisk
+from tests.support.offline import form
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.steady_cluster import SteadyCluster
@@ -230,7 +231,7 @@ def test_up_with_tls_needs_no_other_setup(tmp_path: Path) -> None:
 def test_certs_command_writes_certificates_and_reuses_ca(tmp_path: Path) -> None:
     out, made = tmp_path / "cluster", tmp_path / "tls"
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    assert command("node", "form", "--nodes", address, "--replicas", "1", "--out", str(out)).returncode == 0
+    form("--nodes", address, "--replicas", "1", "--out", str(out))
     arguments = ["certs", "--formation", str(out / "formation.json"), "--out", str(made), "--host", "locks.example"]
     first = command(*arguments)
     assert first.returncode == 0, first.stderr
@@ -255,7 +256,7 @@ def test_certs_command_writes_certificates_and_reuses_ca(tmp_path: Path) -> None
 @pytest.mark.parametrize("listen", ["0.0.0.0:0", "[::]:0"])
 def test_non_loopback_listener_without_tls_requires_plaintext_option(tmp_path: Path, listen: str) -> None:
     out = tmp_path / "cluster"
-    assert command("node", "form", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", str(out)).returncode == 0
+    form("--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", str(out))
     data, formed = str(out / "node-1"), str(out / "formation.json")
     node = command("node", "run", "--data", data, "--listen", listen, "--advertise", "127.0.0.1:7001")
     router = command("router", "--formation", formed, "--listen", listen)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import socket
 import ssl
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Hello, Msg, Role
 from holdfast_common.protocol.stream import pack
+from tests.support.offline import form
 from tests.support.ports import free_ports
 from tests.system.integration.running import Deployment
 from tests.system.integration.running import holdfast as command
@@ -36,7 +36,7 @@ class Service:
         self.node, self.metrics, self.http, self.grpc = free_ports(4)
         self.tls, self.formation = root / "tls", str(root / "cluster" / "formation.json")
         shape = ("--nodes", f"127.0.0.1:{self.node}", "--groups", "1", "--replicas", "1")
-        self.key = json.loads(command("node", "form", *shape, "--out", str(root / "cluster")).stdout)["api_key"]
+        self.key = form(*shape, "--out", str(root / "cluster"))["api_key"]
         assert command("certs", "--formation", self.formation, "--out", str(self.tls)).returncode == 0
         data = ("--data", str(root / "cluster" / "node-1"), "--metrics", f"127.0.0.1:{self.metrics}")
         deployment.run("node", "node", "run", *data, *self._files("node-1"))

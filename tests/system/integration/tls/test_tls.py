@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import socket
 import ssl
@@ -21,6 +20,7 @@ import holdfast.admin
 from holdfast import Unavailable
 from holdfast._transport.url import parse_url
 from holdfast.cluster import fetch_status
+from tests.support.offline import form
 from tests.support.ports import free_ports
 from tests.system.integration.running import Deployment
 from tests.system.integration.running import holdfast as command
@@ -35,7 +35,7 @@ class Service:
         (port,) = free_ports(1)
         out = root / "cluster"
         shape = ["--nodes", f"127.0.0.1:{port}", "--groups", "1", "--replicas", "1"]
-        self.key = str(json.loads(command("node", "form", *shape, "--out", str(out)).stdout)["api_key"])
+        self.key = str(form(*shape, "--out", str(out))["api_key"])
         authority = trustme.CA()
         self.authority, certificate, key = root / "authority.pem", root / "certificate.pem", root / "key.pem"
         authority.cert_pem.write_to_path(self.authority)

@@ -1,4 +1,4 @@
-"""``holdfast node replace``: gives a node whose disk was lost a new data directory, while all nodes are stopped.
+"""Write data directories as ``holdfast node replace`` did up to 0.12.0, because nodes must still run from them.
 
 The node keeps its number and gets a new identity. Its replicas do not vote until they have caught up. Otherwise they
 could help elect a node that lacks a committed log entry, if that entry was stored only on the lost disk and on one
@@ -8,7 +8,7 @@ other node. So any minority of a group's disks can be replaced, with one run for
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from operator import attrgetter
 from pathlib import Path
@@ -19,8 +19,7 @@ from holdfast_common.protocol.layout import GroupLayout, genesis_layout
 from holdfast_common.protocol.messages import NodeRecord
 from holdfast_common.servers.address_book import AddressBook
 from holdfast_common.servers.formation import FormationError
-
-from .formation import (
+from holdfast_shard.formation import (
     CATCHING_UP_MARKER_FILE,
     Formation,
     caught_up_groups,
@@ -33,11 +32,9 @@ from .formation import (
     open_directory,
     overwrite_formation,
 )
-from .node.cluster.members import MEMBERS_FILE, read_members, write_members
-from .raft.disk import Disk
-from .raft.journal import Journal
-
-_RESTORE_ADVICE = "restore the cluster instead (docs/operations/recovery.md#lost-majority)"
+from holdfast_shard.node.cluster.members import MEMBERS_FILE, read_members, write_members
+from holdfast_shard.raft.disk import Disk
+from holdfast_shard.raft.journal import Journal
 
 
 class Replacement:
@@ -69,8 +66,7 @@ class Replacement:
             self._check_survivor(disk, record, formations)
             self._disks[record.node] = disk
         self._absent_nodes = sorted({each.node for each in self._layout.nodes} - {node, *self._disks})
-        self.warnings = self._check_majorities()
-        """The things that the operator still has to do."""
+        self._check_majorities()
 
     def _check_layout(self) -> None:
         for disk in self._survivors:
@@ -97,8 +93,8 @@ class Replacement:
                 "replaced: specify the directory that replaced it, or leave it out"
             )
 
-    def _check_majorities(self) -> list[str]:
-        """Refuse if directories are missing and a group would be unable to elect a leader. Return the warnings.
+    def _check_majorities(self) -> None:
+        """Refuse if directories are missing and a group would be unable to elect a leader.
 
         With the directories of all other nodes, such a group is lost in any case, and the other groups can still use
         the node.
@@ -106,18 +102,8 @@ class Replacement:
         lost = {self._node, *self._absent_nodes}
         groups = [each for each in self._layout.groups if lost.intersection(each.voters)]
         stuck = [each for each in groups if 2 * len(self._able_to_vote(each)) <= len(each.voters)]
-        if not stuck:
-            return [self._absent_nodes_warning()] if self._absent_nodes else []
-        problem = (
-            f"group {stuck[0].group} needs a majority of nodes {list(stuck[0].voters)} to elect a leader, but only "
-            f"nodes {self._able_to_vote(stuck[0])} would have its data"
-        )
-        if self._absent_nodes:
-            raise FormationError(
-                f"the directories must be those of the surviving nodes, got nodes {sorted(self._disks)}: {problem}. "
-                f"Add the directories of nodes {self._absent_nodes} or, if they are lost too, {_RESTORE_ADVICE}"
-            )
-        return [f"{problem}: {_RESTORE_ADVICE}"]
+        if stuck and self._absent_nodes:
+            raise FormationError(f"group {stuck[0].group} needs the directories of nodes {self._absent_nodes}")
 
     def _able_to_vote(self, group: GroupLayout) -> list[int]:
         """Return the surviving voters of a group, without earlier replacements that have not caught up in it."""
@@ -127,12 +113,6 @@ class Replacement:
             for node, disk in disks.items()
             if not disk.exists(CATCHING_UP_MARKER_FILE) or group.group in caught_up_groups(disk)
         ]
-
-    def _absent_nodes_warning(self) -> str:
-        return (
-            f"nodes {self._absent_nodes} were not among the directories, and would reject the new node {self._node}: "
-            "replace each of them next, and include the new directory"
-        )
 
     def fill(self, disk: Disk) -> None:
         """Write the node's new data directory."""
@@ -146,7 +126,8 @@ class Replacement:
         joined = None
         if all(record.node != self._node for record in self.formation.nodes):
             joined = NodeRecord(self._node, self._address_book.address_of(self._node), identity)
-        fill_directory(disk, self.formation, self._node, fresh=True, joined=joined)
+        disk.write_atomic(CATCHING_UP_MARKER_FILE, b"")
+        fill_directory(disk, self.formation, self._node, joined=joined)
 
     def write_tombstones(self, disk: Disk) -> None:
         """Write a tombstone for each replica that the node had in the genesis, so that all replicas wait for snapshots.
@@ -177,14 +158,8 @@ def _newest_members(formation: Formation, disks: Iterable[Disk]) -> AddressBook:
     return book
 
 
-def replace_node(
-    node: int, survivors: Sequence[Path], target: Path, *, warn: Callable[[str], None] = lambda text: None
-) -> str:
-    """Create a replacement data directory for ``node``, write its new identity to the survivors, and return it.
-
-    ``warn`` receives each thing that the operator still has to do. Before it changes anything, it raises
-    :class:`FormationError` if the replacement is not possible, and ``DirectoryInUse`` if a survivor is running.
-    """
+def replace_node(node: int, survivors: Sequence[Path], target: Path) -> str:
+    """Create a replacement data directory for ``node``, write its new identity to the survivors, and return it."""
     identity = secrets.token_hex(16)
     with ExitStack() as stack:
         disks = [stack.enter_context(closing(open_directory(path))) for path in node_directories(survivors)]
@@ -193,6 +168,4 @@ def replace_node(
             disk.lock()
         replacement.fill(stack.enter_context(closing(create_directory(target))))
         replacement.update_survivors()
-    for warning in replacement.warnings:
-        warn(warning)
     return identity
