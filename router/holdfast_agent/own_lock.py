@@ -326,7 +326,7 @@ class OwnLock(HeldLock):
         hold, saved_reply = saved.hold, saved.reply
         max_hold_ms = load_max_hold(saved.max_hold_ms)
         request = Acquire(saved.id, hold.name, hold.ttl_ms, hold.wait_ms, max_hold_ms, hold.options, saved.renews)
-        reply = Reply(NULL_OUTLET, 0, upstream)
+        reply = Reply(NULL_OUTLET, 0, upstream)  # Only an awaited lock still owes its process a response.
         if saved_reply is not None:
             reply.outlet, reply.request_id, reply.arrived_ms = (
                 outlets[saved_reply.outlet],
@@ -339,14 +339,15 @@ class OwnLock(HeldLock):
             DelegatedHold(core, hold.name, hold.ttl_ms, hold.wait_ms, hold.options, hold.renews, tokens=0),
         )  # fmt: skip
         if saved_reply is not None:
-            upstream.idle_locks.start_acquire(hold.name)
+            upstream.idle_locks.start_acquire(hold.name)  # The count of pending acquires is not saved.
         lock.token, lock.last_heartbeat_ms, lock.reported_until_ms = hold.token, saved.alive_ms, saved.told_ms
+        # The flag is not saved. Only a silent process makes the agent stop renewing a lock that should be renewed.
         lock.is_process_silent = saved.renews and not hold.renews
         lock.hold.process = process.process_info
         lock.hold.resume(hold, lock, lock)
         upstream.idle_locks.confirm_with_group(lock.hold)
         if hold.reason:
-            lock.lost_at_ms = upstream.core.clock()
+            lock.lost_at_ms = upstream.core.clock()  # The real time is not saved, so the reason is kept for longer.
         return lock
 
 

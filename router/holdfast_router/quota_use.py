@@ -45,10 +45,12 @@ class QuotaUse:
         while True:
             await asyncio.sleep(CHECK_S * max(self._directory.routers / ROUTERS_PER_INTERVAL, 1))
             waited_s += CHECK_S
+            # An unconfirmed directory may list outdated groups. A new caller's metrics should appear at once.
             if self._directory.is_confirmed and (waited_s >= POLL_S or len(self._callers) > callers):
                 waited_s = 0.0
                 pools = await asyncio.gather(*(self._poll(pool.number, pool.groups) for pool in self._directory.pools))
                 self._used = {tenant: used for pool in pools for tenant, used in pool.items()}
+            # Between polls, follow the number down, so that a tenant that comes after another has left is noticed.
             callers = len(self._callers) if not waited_s else min(callers, len(self._callers))
 
     async def _poll(self, pool: int, groups: Collection[int]) -> dict[int, Amounts]:

@@ -67,6 +67,8 @@ class Balance:
     def charge(self, operations: int, now: float) -> float:
         """Count operations that are never rejected, and return their cost, which ends at a debt of one burst."""
         self._share_bucket.charge(operations, now)
+        # Unlimited debt would block new work long after these operations have stopped. With a small burst, the debt
+        # must still be able to pass the tolerance, or the quota would never count as exceeded.
         cost = min(operations, max(self.total.tokens + max(self.total.burst, self._debt_tolerance + 1.0), 0.0))
         self._subtract(cost)
         return cost
@@ -87,6 +89,7 @@ class Balance:
         share_s = max(1.0 - self._share_bucket.tokens, 0.0) / self._share_bucket.rate
         if not self._reported_at:
             return min(share_s, missing / rate), rate
+        # Other routers compete for the total, and their reports may be late, so only the share is certain.
         return min(share_s, (missing + self._debt_tolerance) / rate), GUARANTEED_FRACTION * rate
 
     def expire(self, now: float) -> bool:

@@ -52,16 +52,20 @@ def compute_days(
 
 
 def _has_content(day: Day) -> bool:
+    # "partial" only qualifies a day's usage, so it is no reason to list an idle day.
     return any(day.counts) or bool(day.flags - {"partial"})
 
 
 def _in_order(readings: Sequence[Reading], created_ms: int) -> Iterator[Reading]:
     """Yield a reading of zero at the creation, and then the others. No time falls, nor does a count in one cluster."""
+    # Sort by cluster first, because the clock of a restored cluster may be behind that of the old one.
     ordered = sorted(readings, key=lambda each: (each.restored_ms, each.at_ms))
+    # A tenant that is older than the restore was created in an earlier cluster, so its first interval spans a restore.
     restored_ms = ordered[0].restored_ms if ordered[0].restored_ms <= created_ms else 0
     last = Reading(min(created_ms, ordered[0].at_ms), restored_ms, _NO_USAGE)
     yield last
     for each in ordered:
+        # Usage after a dip would otherwise be billed twice. Only a restore really sets the totals back.
         counts = tuple(map(max, each.counts, last.counts)) if each.restored_ms == last.restored_ms else each.counts
         last = replace(each, at_ms=max(each.at_ms, last.at_ms), counts=counts)
         yield last
@@ -92,6 +96,7 @@ class _Days:
         day.to_ms, day.counts = after.at_ms, tuple(map(add, day.counts, used))
         if before.is_partial or after.is_partial:
             day.flags.add("partial")
+        # If the reading at midnight is missing, the usage may belong to any day in between. Idle days are known.
         if any(used) and after.at_ms > start_of_day(before.at_ms) + DAY_MS + LATE_MS:
             self._flag_gap(before.at_ms, after.at_ms)
         if before.restored_ms != after.restored_ms:

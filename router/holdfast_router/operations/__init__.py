@@ -9,8 +9,9 @@ typed result, or raises an error that is listed in ``error_statuses.PROBLEMS``. 
 from that table. Cancelling a method withdraws the request.
 
 To run the operations, the router acts as a client of its own service, with one SDK core per active tenant (see
-``local_transport``). It therefore reuses the SDK's batching, tickets and exactly-once sequence numbers, and its batches
-go through the same admission, validation and dispatch as those of any other client.
+``local_transport``). It therefore reuses the SDK's batching, tickets and exactly-once sequence numbers. Each request is
+admitted here, before it joins a batch, so these batches skip the rate limit in ``sdk.requests``. They are validated and
+dispatched like those of any other client.
 
 Once the response to an acquire has been sent, the lock belongs to the caller. The router neither renews nor releases
 it, and any router accepts its token. ``expires_in_ms`` counts from the moment when the caller *sent* the request, so a

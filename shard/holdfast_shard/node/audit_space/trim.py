@@ -92,6 +92,7 @@ class _Interrupted(Exception):
 def trim(directory: Path, node_pid: int, dropped: Counter[str]) -> None:
     """Make the audit files fit into their room. Add the number of each writer's dropped records to ``dropped``."""
     paths = audit_files(directory)
+    # With so little room, the journal could fill the disk while the files are measured and copied.
     if room(directory) < END_BYTES // 4 and directory / AUDIT_FILE in paths:
         dropped += _trim_end(directory / AUDIT_FILE, room(directory), node_pid)
     usage: dict[str, float] = {}
@@ -113,9 +114,10 @@ def _trim_end(path: Path, room_bytes: int, node_pid: int) -> Counter[str]:
     with path.open("r+b") as file:
         size = file.seek(0, os.SEEK_END)
         if file.seek(max(size - END_BYTES, 0)):
-            file.readline(LINE_BYTES_MAX)
+            file.readline(LINE_BYTES_MAX)  # Skip to the start of a record.
         start = file.tell()
         for writer, used_bytes in _usage(file)[0].most_common(1):
+            # The end shows only recent use, so drop records only of a writer that is certainly the cause.
             if used_bytes > max(room_bytes, (size - start) // 2):
                 file.seek(start)
                 kept = list(_kept_lines(file, 1, {writer: used_bytes - room_bytes / 8}, dropped))
