@@ -10,6 +10,8 @@ import httpx
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from holdfast_shard.formation import load_directory
+from holdfast_shard.raft.disk import RealDisk
 from tests.support.polling import wait_until
 
 
@@ -44,8 +46,9 @@ def test_first_node_and_joined_node_are_replaced_and_then_carry_the_cluster(tmp_
         lock_id = post(cluster, "/v1/acquire", name="report", ttl_ms=600_000).json()["lock_id"]
         for node in cluster.nodes:
             cluster.kill(node)
-        for node in (1, 5):
-            shutil.rmtree(cluster.data_of(node))
+        joined = {load_directory(RealDisk(path))[1].node: path for path in tmp_path.glob("joined-*")}
+        for path in (tmp_path / "node-1", joined[5]):
+            shutil.rmtree(path)
         for node in (2, 3, 4):
             cluster.restart(node)
         asyncio.run(replace(cluster, 1, 5))
