@@ -12,7 +12,7 @@ from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_common.protocol.messages import GroupRole, Msg, Welcome
 from tests.system.integration.running import HOLDFAST
-from tests.system.released.checkout import RELEASE_0_11, ROOT, check_out, environment_of
+from tests.system.released.checkout import LAST_RELEASE, ROOT, check_out, environment_of
 
 from .conftest import RunningAgent
 from .machine import A, B, Wire, held
@@ -47,7 +47,7 @@ def test_sdk_refuses_an_agent_that_is_too_old(monkeypatch):
 
 @pytest.mark.suite("test-integration")
 def test_agent_reloads_from_the_previous_release_and_back_without_a_loss(service, tmp_path):
-    previous, installed = check_out(RELEASE_0_11, tmp_path / "previous"), tmp_path / "installed"
+    previous, installed = check_out(LAST_RELEASE, tmp_path / "previous"), tmp_path / "installed"
     installed.symlink_to(previous)
     path = environment_of(installed)["PYTHONPATH"]
     with (

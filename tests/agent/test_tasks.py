@@ -23,7 +23,7 @@ from tests.support.polling import until
 from tests.support.seeds import unique_text
 from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
-from tests.system.released.checkout import RELEASE_0_11, check_out, environment_of
+from tests.system.released.checkout import LAST_RELEASE, check_out, environment_of
 
 from .conftest import RunningAgent
 
@@ -255,7 +255,7 @@ async def test_known_deadline_stays_about_two_thirds_of_the_ttl_away(client, nam
 
 @pytest.mark.long
 async def test_agent_of_the_last_release_holds_renews_and_releases_locks(service, rival, name, tmp_path):
-    released = {"PYTHONPATH": environment_of(check_out(RELEASE_0_11, tmp_path / "released"))["PYTHONPATH"]}
+    released = {"PYTHONPATH": environment_of(check_out(LAST_RELEASE, tmp_path / "released"))["PYTHONPATH"]}
     with RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST, **released) as agent:
         async with through(agent) as client:
             lock = client.lock(name, ttl=3, release="lazy")

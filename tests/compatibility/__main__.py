@@ -12,25 +12,22 @@ import tempfile
 from pathlib import Path
 
 from tests.support.sources import ROOT
-from tests.system.released.checkout import RELEASE_0_11
+from tests.system.released.checkout import LAST_RELEASE
 
 from .tree import SetupError, build_tree, verify_tree
 
-REDIS_PAGE = "tests/system/integration/manual/test_redis_page.py"
 EXAMPLE_TESTS = (
     "tests/system/integration/manual",
-    "--ignore=tests/system/integration/manual/test_by_hand.py",  # It runs no example, and imports a private name.
+    "--ignore=tests/system/integration/manual/test_by_hand.py",  # It runs no example, only removed commands.
     # That page is for contributors, and its commands run the release's simulator.
     "--deselect=tests/system/integration/manual/test_readme.py::test_commands_on_testing_page_exist",
-    # These expect Symfony's flaw and the text of its errors with Predis. The changelog lists both changes.
-    f"--deselect={REDIS_PAGE}::test_symfony_grants_no_held_lock_in_an_outage_unless_it_has_the_plain_url",
-    f"--deselect={REDIS_PAGE}::test_php_library_throws_for_a_refusal[symfony-predis]",
     "tests/system/integration/commands/test_pipelines.py::test_ci_job_of_the_guide_deploys_under_the_lock",
     "tests/system/integration/commands/test_tenant_apply.py::test_example_in_the_manual_runs_as_written",
     "tests/system/integration/commands/test_tenant_apply.py::test_own_plan_of_the_manual_sets_its_tenants_and_follows_edits",
     "tests/system/integration/tls/test_certs_command.py::test_commands_of_the_page_keep_the_names_and_the_token",
     "tests/system/contract/test_recipes_page.py",
     "tests/system/languages/test_javascript.py::test_recipes_in_the_readme_run",
+    "tests/system/languages/test_java.py::test_example_for_spring_runs_once_when_its_timer_fires_twice",
     "tests/system/languages/test_php.py::test_readme_example_prints_the_metadata_of_a_semaphore",
     "tests/system/languages/test_ruby.py::test_readme_example_prints_the_metadata_of_a_semaphore",
     "tests/common/servers/test_settings.py::test_example_config_in_docs_is_valid",
@@ -42,20 +39,9 @@ EXAMPLE_TESTS = (
     "tests/system/languages/test_go.py::test_semaphore_in_the_readme_runs",
     "tests/system/languages/test_java.py::test_semaphore_in_the_readme_runs",
 )
-CURRENT_HELPERS = ("tests/sdk/world.py",)
+CURRENT_HELPERS: tuple[str, ...] = ()
 """The release's versions of these files import private names that have changed, so the checkout's replace them."""
-UPGRADE_STEPS = (
-    # A traceback shows an error under its public name.
-    ("docs/reference/sdk.md", "\nholdfast.protocol.errors.", "\nholdfast."),
-    # The fencing middleware requires a resource.
-    ("docs/guide/fencing.md", 'guards_in("fences")))', 'guards_in("fences"), lambda environ: environ["PATH_INFO"]))'),
-    # The summary of deadlocks claims no whole hour.
-    (
-        "docs/guide/troubleshooting.md",
-        "0 ended in the last hour.",
-        "0 ended. The router remembers ended ones for an hour, unless it restarts.",
-    ),
-)
+UPGRADE_STEPS: tuple[tuple[str, str, str], ...] = ()
 """The changes that the changelog requires of the release's examples: a page, its text and the replacement."""
 
 
@@ -64,7 +50,7 @@ def run(options: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="holdfast-release-") as folder:
         tree = Path(folder)
         tree.chmod(0o755)  # PostgreSQL runs as another user
-        build_tree(ROOT, RELEASE_0_11, tree)
+        build_tree(ROOT, LAST_RELEASE, tree)
         verify_tree(ROOT, tree)
         for helper in CURRENT_HELPERS:
             shutil.copy(ROOT / helper, tree / helper)

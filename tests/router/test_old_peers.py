@@ -105,5 +105,5 @@ async def test_sdk_or_agent_without_a_version_is_told_to_upgrade(node, name):
     async with listening(await node.router()) as router:
         with pytest.raises(VersionMismatch, match=r"too old .* install the same release"):
             await log_in(router, node.key, name)
-        await log_in(router, node.key, join_software(name, "0.11.0"))
+        await log_in(router, node.key, join_software(name, "0.12.0"))
         await log_in(router, node.key, "third-party")

@@ -30,7 +30,7 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing.files import GuardTimeout
 from holdfast_common.protocol.errors import Code, error_from_code
 from holdfast_common.protocol.frames import Reason, Status
-from tests.system.released.checkout import RELEASE_0_11, check_out, environment_of
+from tests.system.released.checkout import LAST_RELEASE, RELEASE_0_11, check_out, environment_of
 
 pytestmark = pytest.mark.suite("test-integration")
 
@@ -110,17 +110,19 @@ def test_errors_pass_through_process_pool_in_both_directions() -> None:
             assert content(future.exception(30) or AssertionError("nothing was raised")) == content(error)
 
 
-def test_pickled_errors_pass_through_the_previous_release_in_both_directions(tmp_path) -> None:
+@pytest.mark.parametrize("release", [RELEASE_0_11, LAST_RELEASE])
+def test_pickled_errors_pass_through_an_earlier_release_in_both_directions(release: str, tmp_path) -> None:
+    """Task queues may have stored the pickles of 0.11.0, which name other modules."""
     sent = [error for error in as_made() if type(error).__name__ in holdfast.__all__]
     sent.append(LockTimeout("a", 1.0).held_by(5, 2, holdfast.ProcessInfo(host="web-1"), "10.0.0.1"))
     pickled = pickle.dumps(sent)
     # The second process has not imported the SDK when it starts to load.
-    for environment in (environment_of(check_out(RELEASE_0_11, tmp_path)), None):
+    for environment in (environment_of(check_out(release, tmp_path)), None):
         pickled = subprocess.check_output([sys.executable, "-c", REPICKLE], input=pickled, env=environment, timeout=60)
     assert list(map(content, pickle.loads(pickled))) == list(map(content, sent))
 
 
-def test_celery_result_of_the_previous_release_keeps_its_class() -> None:
+def test_celery_result_of_0_11_0_keeps_its_class() -> None:
     stored = {"exc_type": "Unavailable", "exc_message": ["why"], "exc_module": "holdfast.protocol.errors"}
     with Celery(backend="cache+memory://", set_as_current=False) as app:
         assert type(app.backend.exception_to_python(stored)) is holdfast.Unavailable

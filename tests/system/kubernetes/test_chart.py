@@ -17,7 +17,7 @@ from holdfast_common.servers.settings import SERVERS, configure
 from holdfast_shard.siblings import port_offset
 from tests.support.optional import needs
 from tests.system.monitoring.shipped import dashboards, output_of, rule_file
-from tests.system.released.checkout import RELEASE_0_11, check_out
+from tests.system.released.checkout import LAST_RELEASE, check_out
 
 from .manifests import CHART, KUBERNETES, SWITCHES, build, helm_template, images_of, overlay, pods_of, render
 
@@ -202,7 +202,7 @@ def test_components_combine_with_the_image_of_the_base_and_match_the_chart(tmp_p
 
 
 def test_overlays_of_the_release_build_on_the_generated_base(tmp_path: Path) -> None:
-    released = check_out(RELEASE_0_11, tmp_path) / "infra" / "kubernetes"
+    released = check_out(LAST_RELEASE, tmp_path) / "infra" / "kubernetes"
     old_settings = (released / "base" / "holdfast.toml").read_text()
     shutil.copytree(KUBERNETES / "base", released / "base", dirs_exist_ok=True)
     assert pods_of(build(released / "examples" / "zones"))["holdfast-node"]["spec"]["initContainers"]

@@ -14,7 +14,7 @@ from tests.support.containers import PATIENCE_S, Container, Network
 from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
-from tests.system.released.checkout import RELEASE_0_5, RELEASE_0_11, check_out, environment_of
+from tests.system.released.checkout import LAST_RELEASE, RELEASE_0_5, check_out, environment_of
 
 from .control_plane import REQUIREMENTS, ControlPlane
 from .manifests import KUBERNETES, overlay
@@ -85,7 +85,7 @@ def test_form_founds_only_once_and_restores_a_backup(plane: ControlPlane, tmp_pa
 
 @pytest.mark.guarantee
 def test_cluster_of_the_release_upgrades_in_place_and_keeps_a_lock(plane: ControlPlane, tmp_path: Path) -> None:
-    tree = check_out(RELEASE_0_11, tmp_path / "released")
+    tree = check_out(LAST_RELEASE, tmp_path / "released")
     released = {"PYTHONPATH": environment_of(tree)["PYTHONPATH"]}
     plane.add_volumes(3)
     plane.run("kubectl", "apply", "-k", tree / "infra" / "kubernetes" / "base")

@@ -14,7 +14,7 @@ import pytest
 from tests.support.containers import PATIENCE_S, Network
 from tests.support.optional import needs
 from tests.support.polling import wait_until
-from tests.system.released.checkout import RELEASE_0_11, check_out
+from tests.system.released.checkout import LAST_RELEASE, check_out
 
 from .control_plane import REQUIREMENTS, ControlPlane
 from .manifests import CHART, KUBERNETES, overlay
@@ -35,7 +35,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return check_out(RELEASE_0_11, tmp_path_factory.mktemp("released")) / "infra"
+    return check_out(LAST_RELEASE, tmp_path_factory.mktemp("released")) / "infra"
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ import pytest
 
 from tests.support.optional import needs
 from tests.support.polling import wait_until
-from tests.system.released.checkout import RELEASE_0_11, check_out
+from tests.system.released.checkout import LAST_RELEASE, RELEASE_0_11, check_out
 
 from .proxy import HoldProxy
 from .scenario import (
@@ -211,19 +211,19 @@ def test_attempts_to_resume_do_not_become_too_short_for_a_distant_router(command
 
 
 @pytest.fixture(scope="module")
-def released_cluster(tmp_path_factory):
+def too_old_cluster(tmp_path_factory):
     with released_cluster_of(RELEASE_0_11, tmp_path_factory.mktemp("released")) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def released_tree(tmp_path_factory):
-    return check_out(RELEASE_0_11, tmp_path_factory.mktemp("tree"))
+    return check_out(LAST_RELEASE, tmp_path_factory.mktemp("tree"))
 
 
 @pytest.mark.long
-def test_released_router_refuses_a_long_wait_with_an_error_that_names_the_upgrade(command, released_cluster):
-    variables = os.environ | released_cluster.environment
+def test_too_old_router_refuses_a_long_wait_with_an_error_that_names_the_upgrade(command, too_old_cluster):
+    variables = os.environ | too_old_cluster.environment
     done = subprocess.run(
         [*command, "120", "x"], env=variables, capture_output=True, text=True, timeout=PATIENCE_S, check=False
     )

@@ -17,9 +17,8 @@ from pathlib import Path
 from tests.support.optional import require
 
 RELEASE_0_5 = "c3ce5846"
-RELEASE_0_8 = "825c0a0c"
-"""The newest release that does not support the serving level."""
 RELEASE_0_11 = "c210ca5d"
+"""The newest release that does not support the serving level."""
 LAST_RELEASE = "35ed18f9"
 """The last release. Only its programs and servers must work beside the current code."""
 ROOT = Path(__file__).parents[3]

@@ -25,7 +25,7 @@ from tests.support.polling import until
 from tests.support.ports import free_addresses
 from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
-from tests.system.released.checkout import RELEASE_0_11, check_out, environment_of
+from tests.system.released.checkout import LAST_RELEASE, check_out, environment_of
 
 pytestmark = pytest.mark.long
 SILENCE_S = 1.5
@@ -127,7 +127,7 @@ async def test_every_holder_moves_to_a_router_that_started_during_the_outage(
         "threads": spawn(stack, sys.executable, "-c", THREADED_HOLDER, environment=local),
         "command": spawn(stack, HOLDFAST, "lock", "--ttl", str(TTL_S), "command", *job, environment=direct),
     }
-    path = environment_of(check_out(RELEASE_0_11, tmp_path / "released"))["PYTHONPATH"]
+    path = environment_of(check_out(LAST_RELEASE, tmp_path / "released"))["PYTHONPATH"]
     holders["released"] = spawn(stack, sys.executable, HOLDER, "released", environment={**direct, "PYTHONPATH": path})
     assert [holder.stdout.readline() for holder in holders.values()] == ["holding\n"] * len(holders)
     plain = await first.post("/v1/acquire", name="http", ttl_ms=120_000)
