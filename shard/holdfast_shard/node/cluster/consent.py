@@ -36,9 +36,10 @@ async def refuse_old_level(disk: Disk, seeds: Sequence[str], tls: Certificates |
     if not any(await asyncio.gather(*(_has_risen(formation, address, tls) for address in addresses))):
         raise FormationError(
             f"{disk.place} is at level {formation.requires}, but this release serves only at level {SERVING_LEVEL}. "
-            "Raising the level cannot be undone, so the data is unchanged. To raise it, stop all routers and nodes, "
+            "Raising the level cannot be undone, so the data is unchanged. To raise it without a stop, run "
+            "'holdfast upgrade' while all servers run the previous release. Or stop all routers and nodes, "
             "copy every data directory, install this release everywhere, and start each node once with --raise-level, "
-            "or with raise-level = true in its settings (docs/operations/upgrading.md#from-a-level-below-9)"
+            "or with raise-level = true in its settings (docs/operations/upgrading.md#from-a-level-below-10)"
         )
     log.info("the other nodes have raised the level, and this node follows", extra={"cluster_level": SERVING_LEVEL})
 
