@@ -116,7 +116,7 @@ class Changes:
 
     async def set_groups(self, change: Change) -> None:
         pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
-        fields = {"groups": change.number, "pause_ms": pause_ms, "end_old_claims": self._plan.old_claims}
+        fields = {"groups": change.number, "pause_ms": pause_ms}
         await self._operator.insist({"type": "cluster.set", **fields, **await self._pool_of(change)})
 
     async def _pool_of(self, change: Change) -> dict[str, str]:

@@ -66,7 +66,7 @@ from tests.simulation.strays import MisledRouter, Stray
 from tests.simulation.tables import NarrowTables
 from tests.simulation.tenants import Tenants
 from tests.simulation.tunnels import TunnelMachine
-from tests.simulation.upgrades import serving_below_newest
+from tests.simulation.upgrades import ending_old_claims, serving_below_newest
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
 from tests.simulation.workload import Applier, Begin
@@ -326,6 +326,7 @@ class Run:
             patches.enter_context(
                 mock.patch.multiple("holdfast.core.claim", FOLLOWS_SLOT_TABLE=1, FOLLOWS_SLOT_TABLE_NOT_SDK_HELD=0)
             )
+            patches.enter_context(ending_old_claims())
         if self.plan.outage is not None:
             patches.enter_context(fixed_placement(self.plan.outage))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:

@@ -9,7 +9,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from unittest import mock
 
+import msgspec
+
+from holdfast_common.protocol import changes
+from holdfast_common.protocol.admin.cluster import SetCluster
 from holdfast_common.protocol.levels import NEWEST
+from holdfast_router.admin import cluster
 from tests.simulation.change_plans import BLOWS
 from tests.simulation.plan import Ambush, Plan
 
@@ -37,4 +42,17 @@ def serving_below_newest() -> Iterator[None]:
         for name, module in list(sys.modules.items()):
             if name.startswith(("holdfast", "tests.simulation")) and "SERVING_LEVEL" in vars(module):
                 patches.enter_context(mock.patch.object(module, "SERVING_LEVEL", NEWEST - 1))
+        yield
+
+
+@contextmanager
+def ending_old_claims() -> Iterator[None]:
+    """Log ``end_old_claims`` with each change of groups, as routers up to 0.12.0 could."""
+    validated = cluster._validated_change
+
+    def with_flag(request: SetCluster) -> changes.SetCluster:
+        change = validated(request)
+        return change if change.groups is None else msgspec.structs.replace(change, end_old_claims=True)
+
+    with mock.patch.object(cluster, "_validated_change", with_flag):
         yield

@@ -1264,13 +1264,12 @@ class GetClusterResponse(_message.Message):
     def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "end_old_claims", "pool", "new_tenant_pool")
+    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "pool", "new_tenant_pool")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
-    END_OLD_CLAIMS_FIELD_NUMBER: _ClassVar[int]
     POOL_FIELD_NUMBER: _ClassVar[int]
     NEW_TENANT_POOL_FIELD_NUMBER: _ClassVar[int]
     request_id: str
@@ -1278,10 +1277,9 @@ class UpdateClusterRequest(_message.Message):
     leader_zone: str
     groups: int
     pause_ms: int
-    end_old_claims: bool
     pool: str
     new_tenant_pool: str
-    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., end_old_claims: _Optional[bool] = ..., pool: _Optional[str] = ..., new_tenant_pool: _Optional[str] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., pool: _Optional[str] = ..., new_tenant_pool: _Optional[str] = ...) -> None: ...
 
 class UpdateClusterResponse(_message.Message):
     __slots__ = ("cluster",)

@@ -132,7 +132,10 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     pause_ms: int | None = None
     """The longest time for which a move refuses acquires in its slots."""
     end_old_claims: bool | None = None
-    """Whether slots move although clients of release 0.4.0 have made claims. With ``groups``, None means False."""
+    """Whether slots move although clients of release 0.4.0 have made claims. With ``groups``, None means False.
+
+    Only log entries of 0.12.0 and earlier set it.
+    """
 
 
 class SetClusterWithPools(SetCluster, frozen=True, tag="cluster.set:pool"):

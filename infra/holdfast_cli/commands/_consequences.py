@@ -31,8 +31,6 @@ def describe_change(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
         yield f"The leaders of {subject} will {place}."
     if wanted.pause_ms is not None:
         yield f"An acquire in a moving slot will be postponed by up to {format_duration(wanted.pause_ms)}."
-    if wanted.end_old_claims:
-        yield "Waiting claims of SDK 0.4.0 will be cancelled after each move, and raise Rejected."
     if wanted.new_tenant_pool is not None:
         yield f"Tenants that are created without --pool will belong to pool {wanted.new_tenant_pool} for life."
 

@@ -65,13 +65,13 @@ def settings_applied(change: SetCluster) -> Goal:
         if change.replicas is not None and any(len(each.voters) != change.replicas for each in state.groups[1:]):
             return False
         if change.groups is None:
-            return not change.end_old_claims or all(each.reason != "old_claims" for each in state.waiting)
+            return True
         groups = groups_of(state, pool)
         has_slots = sum(each.slots > 0 for each in groups) == change.groups
         return has_slots and all(each.slots == each.wanted_slots for each in groups)
 
     def moves_slots(name: str) -> bool:
-        return bool(change.end_old_claims) if change.groups is None else name == pool
+        return change.groups is not None and name == pool
 
     def moves_voters(name: str) -> bool:
         return change.replicas is not None or (name == pool and (change.groups, change.leader_zone) != (None, None))

@@ -135,9 +135,6 @@ def set_(
         str | None,
         typer.Option(metavar="DURATION", help="How long a move may postpone acquires in its slots (initially 250ms)."),
     ] = None,
-    end_old_claims: Annotated[
-        bool, typer.Option("--end-old-claims", help="Move slots even if that cancels waiting claims of SDK 0.4.0.")
-    ] = False,
     pool: Annotated[
         str | None,
         typer.Option(metavar="NAME", help="Pool to which --groups and --leader-zone apply, if not 'default'."),
@@ -159,7 +156,7 @@ def set_(
     pause_s = None if pause is None else parse_seconds(pause, "--pause")
     zone, pause_ms = leader_zone and clean_input(leader_zone), None if pause_s is None else pause_ms_of(pause_s)
     pool, new_tenant_pool = (None if name is None else normalize_pool_name(name) for name in (pool, new_tenant_pool))
-    wanted = SetCluster(replicas, zone, groups, pause_ms, end_old_claims or None, pool, new_tenant_pool)
+    wanted = SetCluster(replicas, zone, groups, pause_ms, pool, new_tenant_pool)
     _check_change(wanted)
 
     async def request(admin: Admin) -> ClusterInfo:
@@ -173,7 +170,6 @@ def set_(
             replicas=replicas,
             leader_zone=zone,
             pause=pause_s,
-            end_old_claims=wanted.end_old_claims,
             pool=pool,
             new_tenant_pool=new_tenant_pool,
         )
@@ -192,9 +188,7 @@ def set_(
 
 def _check_change(wanted: SetCluster) -> None:
     if wanted == SetCluster():
-        raise typer.BadParameter(
-            "nothing to change: pass --groups, --replicas, --leader-zone, --pause or --end-old-claims"
-        )
+        raise typer.BadParameter("nothing to change: pass --groups, --replicas, --leader-zone or --pause")
     if wanted.pool is not None and wanted.replicas is not None:
         raise typer.BadParameter("--replicas applies to all pools: set it in a command without --pool")
     if wanted.pool is not None and wanted.groups is None and wanted.leader_zone is None:

@@ -281,8 +281,8 @@ def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(rou
     type_in_terminal(monkeypatch, "y\n")
     monkeypatch.setattr("holdfast_cli.commands.cluster.UPDATE_S", 3600)
     router.responses = [SETTLED, moved(0), moved(32), moved(64), SETTLED]
-    assert run_program(["cluster", "set", "--groups", "2", "--pause", "4s", "--end-old-claims"]) == 0
-    assert SetCluster(groups=2, pause_ms=4000, end_old_claims=True) in router.requests
+    assert run_program(["cluster", "set", "--groups", "2", "--pause", "4s"]) == 0
+    assert SetCluster(groups=2, pause_ms=4000) in router.requests
     err = capfd.readouterr().err
     assert "This adds 1 group, which can later be drained but not deleted" in err
     assert (err.count("left to move"), "2016 slots left to move" in err) == (1, True)
@@ -331,7 +331,6 @@ DEAD_NEWCOMER = with_second_pool(Waiting(0, "node_down", "node 5 is joining, but
     [
         ("cluster wait", with_second_pool(), 75),
         ("cluster set --groups 2 --yes", with_second_pool(), 75),
-        ("cluster set --end-old-claims --yes", with_second_pool(), 75),
         ("cluster set --groups 1 --pool eu --yes", DEAD_NEWCOMER, 0),
         ("cluster set --groups 2 --pool eu --yes", with_second_pool(), 75),
         ("cluster set --groups 1 --pool eu --yes", COPYING, 75),

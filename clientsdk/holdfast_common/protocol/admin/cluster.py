@@ -37,10 +37,6 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     leader_zone: Annotated[str, Meta(description="The region or zone for leaders; empty for any.")] | None = None
     groups: Annotated[int, Meta(description="The number of shard groups that share the slots.")] | None = None
     pause_ms: Annotated[int, Meta(description="How long a move may postpone acquires in its slots.")] | None = None
-    end_old_claims: (
-        Annotated[bool, Meta(description="Whether to cancel the waiting claims of SDK 0.4.0 so that slots can move.")]
-        | None
-    ) = None
     pool: Annotated[str, Meta(description="The pool to which groups and leader_zone apply.")] | None = None
     new_tenant_pool: Annotated[str, Meta(description="The pool for new tenants that name none.")] | None = None
 

@@ -162,8 +162,8 @@ class SlotPlan:
             return Waiting(
                 group,
                 "old_claims",
-                f"group {group} keeps its slots, because clients of release 0.4.0 have made claims there (API key "
-                f"{keys}): upgrade them and wait ten minutes, or pass --end-old-claims",
+                f"group {group} keeps its slots, because clients whose claims cannot follow a move have used it "
+                f"(API key {keys}): upgrade or stop them, and wait ten minutes",
             )
         return None
 
