@@ -13,8 +13,8 @@ from holdfast.cluster import Shape
 from holdfast_common.protocol.admin.cluster import ClusterInfo
 from holdfast_shard.machine import META_GROUP
 from loadtests.harness.mixed_load import HELD
-from loadtests.scale.holders import Holders
 
+from .holders import Holders
 from .stage import TIMEOUT_S, Stage
 
 Victim = Literal["controller", "source", "target"]
@@ -68,9 +68,8 @@ async def change_groups(stage: Stage) -> None:
 
 async def add_pool(stage: Stage) -> None:
     """Add a pool while many locks are held, and acquire a lock as its first tenant."""
-    holders = Holders(stage.cluster, POOL_HELD, ttl_s=15.0, per_session=100, first=HELD)
     title = f"add a pool while {POOL_HELD:,} locks are held"
-    await asyncio.to_thread(holders.__enter__)
+    holders = await asyncio.to_thread(Holders, stage.cluster, POOL_HELD, ttl_s=15.0, first=HELD)
     try:
         async with stage.change(title):
             await stage.admin.create_pool("added", groups=2)

@@ -1,7 +1,7 @@
-"""Holds a lock until it is lost, and then acquires another one with the same client. It runs with every release's SDK.
+"""Holds a lock until it is lost, and then acquires another one with the same client.
 
 The arguments are the lock's name and its TTL. The output has three lines: the first token, the ``time.monotonic()`` at
-which the SDK reported the loss, and the second token.
+which the SDK reported the loss, and the second token. It also runs with the last release's SDK.
 """
 
 from __future__ import annotations

@@ -7,14 +7,11 @@ import gc
 import multiprocessing
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AsyncExitStack
 from multiprocessing.connection import Connection
 from typing import Any, Self
 
 import uvloop
-
-import holdfast
-from holdfast.cluster import LocalCluster
 
 RESPONSE_TIMEOUT_S = 60.0
 
@@ -85,12 +82,6 @@ class Workers:
         for child in self._children:
             child.pipe.send((work, arguments))
 
-    def cancel(self) -> None:
-        """Cancel the workers' tasks. The tasks must catch the cancellation and return their results."""
-        for child in self._children:
-            if child.process.is_alive():
-                child.pipe.send(None)
-
     def results(self, after_s: float = 0.0) -> list[Any]:
         """Wait for the result of each worker. ``after_s`` is the time for which they are expected to run."""
         return [result for child in self._children for result in child.receive(after_s + RESPONSE_TIMEOUT_S)]
@@ -98,20 +89,11 @@ class Workers:
 
 async def _serve(pipe: Connection, connect: Connect, numbers: range) -> None:
     started: asyncio.Queue[Any] = asyncio.Queue()
-    tasks: list[asyncio.Task[Any]] = []
     loop = asyncio.get_running_loop()
 
-    def cancel() -> None:
-        for task in tasks:
-            task.cancel()
-
     def receive() -> None:
-        if request := pipe.recv():
-            work, arguments = request
-            tasks[:] = [loop.create_task(work(worker, *arguments)) for worker in workers]
-            started.put_nowait(asyncio.gather(*tasks))
-        else:
-            loop.call_soon(cancel)  # Let the tasks take their first step before that.
+        work, arguments = pipe.recv()
+        started.put_nowait(asyncio.gather(*(work(worker, *arguments) for worker in workers)))
 
     async with AsyncExitStack() as stack:
         workers = await connect(stack, numbers)
@@ -120,11 +102,3 @@ async def _serve(pipe: Connection, connect: Connect, numbers: range) -> None:
         pipe.send([])
         while True:
             pipe.send(await (await started.get()))
-
-
-async def client_each(cluster: LocalCluster, stack: AsyncExitStack, numbers: range) -> list[holdfast.Client]:
-    return [await stack.enter_async_context(connect_to(cluster)) for _ in numbers]
-
-
-def connect_to(cluster: LocalCluster) -> AbstractAsyncContextManager[holdfast.Client]:
-    return holdfast.connect(cluster.url, cluster.api_key, timeout=RESPONSE_TIMEOUT_S / 2)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
 from typing import ClassVar
 
 import msgspec
@@ -14,33 +13,6 @@ from holdfast.cluster import LocalCluster
 from holdfast_shard.machine import META_GROUP
 from loadtests.harness.cpu import CpuMeter, MachineMeter, with_children
 from loadtests.harness.leaders import leader_of
-
-
-class Cores(msgspec.Struct, frozen=True):
-    """CPU usage in cores, that is, CPU seconds per elapsed second."""
-
-    clients: float
-    router: float
-    nodes: float
-
-    @property
-    def total(self) -> float:
-        return round(self.clients + self.router + self.nodes, 4)
-
-
-class Usage:
-    """The CPU time that a cluster and the processes in ``clients`` have used since this object was created."""
-
-    def __init__(self, cluster: LocalCluster, clients: Iterable[int] = ()) -> None:
-        nodes = with_children(node.pid for node in cluster.nodes.values())
-        self._meters = [CpuMeter(pids) for pids in (clients, [cluster.router.pid], nodes)]
-
-    def cores(self) -> Cores:
-        return Cores(*(round(meter.cores(), 4) for meter in self._meters))
-
-    def us_per(self, count: int) -> float:
-        """Return the CPU microseconds of all the processes, divided by ``count``."""
-        return round(1e6 * sum(meter.seconds() for meter in self._meters) / count, 1) if count else 0.0
 
 
 class Idle(msgspec.Struct, frozen=True):

@@ -13,8 +13,6 @@ from holdfast.locust._results import LockClient, RequestFailed
 
 from .frame_line import JITTER, Tally
 
-UNDER_WAY_MAX = 256
-"""The most cycles that one line runs at once. Further cycles are counted as rejected with the code "not sent"."""
 GIVE_UP_S = 5.0
 """The time after which a caller hangs up on a request."""
 
@@ -22,14 +20,12 @@ T = TypeVar("T")
 
 
 class ClientLine:
-    """A load generator for one client. It runs each cycle in its own task, and counts the results in ``tally``.
+    """A single caller, which counts its results in ``tally``.
 
-    With ``on_end``, it is a single caller: it skips the cycles that are due while it waits, and reports each end.
+    It skips the cycles that are due while it waits, and calls ``on_end(line)`` after each cycle.
     """
 
-    def __init__(
-        self, client: LockClient, timeout_s: float, on_end: Callable[[ClientLine], None] | None = None
-    ) -> None:
+    def __init__(self, client: LockClient, timeout_s: float, on_end: Callable[[ClientLine], None]) -> None:
         self._client = client
         self._on_end = on_end
         self.tally = Tally()
@@ -49,13 +45,10 @@ class ClientLine:
         """Start a cycle that was due at ``due``. If an earlier cycle failed unexpectedly, raise its exception."""
         if self._failure is not None:
             raise self._failure
-        if (self.obeys and time.perf_counter() < self._blocked_until) or (self._on_end and self._cycles):
+        if (self.obeys and time.perf_counter() < self._blocked_until) or self._cycles:
             return
         self._begun += 1
         self.tally.begun += 1
-        if len(self._cycles) >= UNDER_WAY_MAX:
-            _count(self.tally.refused, "not sent")
-            return
         task = asyncio.create_task(self._cycle(f"{self._tag}{self._begun}", due, self.tally))
         self._cycles.add(task)
         task.add_done_callback(self._ended)
@@ -65,7 +58,7 @@ class ClientLine:
         if task.cancelled():
             return
         self._failure = self._failure or task.exception()
-        if self._on_end is not None and self._failure is None:
+        if self._failure is None:
             self._on_end(self)
 
     async def _cycle(self, name: str, due: float, tally: Tally) -> None:

@@ -22,7 +22,7 @@ from holdfast_common.protocol.stream import Connection
 
 from .frame_line import TTL_MS
 
-RENEW_EVERY_S = 0.5
+RENEWAL_PAUSE_S_MIN = 0.5
 TIMEOUT_MS = 5_000
 
 
@@ -104,7 +104,6 @@ class FrameClient:
 
 @dataclass
 class Renewals:
-    done: int = 0
     refused: dict[str, int] = field(default_factory=dict)
     """The number of rejected renewals by error code. A lost lock is also counted here."""
     slowest_ms: float = 0.0
@@ -113,7 +112,7 @@ class Renewals:
 class Holder:
     """A client that holds and renews one lock between :meth:`begin` and :meth:`end`."""
 
-    def __init__(self, client: LockClient, every_s: float = RENEW_EVERY_S) -> None:
+    def __init__(self, client: LockClient, every_s: float) -> None:
         self._client = client
         self._every_s = every_s
         self._renewals = Renewals()
@@ -139,9 +138,8 @@ class Holder:
             begun = time.perf_counter()
             try:
                 await self._client.renew(grant.name, grant.token, grant.lock_id)
-                self._renewals.done += 1
             except RequestFailed as refused:
                 self._renewals.refused[refused.code] = self._renewals.refused.get(refused.code, 0) + 1
             took_ms = round(1000 * (time.perf_counter() - begun), 2)
             self._renewals.slowest_ms = max(self._renewals.slowest_ms, took_ms)
-            await asyncio.sleep(max(begun + self._every_s - time.perf_counter(), RENEW_EVERY_S))
+            await asyncio.sleep(max(begun + self._every_s - time.perf_counter(), RENEWAL_PAUSE_S_MIN))

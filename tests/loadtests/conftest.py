@@ -10,9 +10,8 @@ import pytest
 
 @pytest.fixture
 def cold(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Shorten the warm-ups, because no test checks speed. Restore the SIGTERM handler that a load test installs."""
+    """Shorten the warm-up, because no test checks speed. Restore the SIGTERM handler that a load test installs."""
     monkeypatch.setattr("holdfast_cli.bench.harness.WARM_UP_S", 0.1)
-    monkeypatch.setattr("loadtests.scale.expiring.WARM_UP_S", 0.3)
     before = signal.getsignal(signal.SIGTERM)
     yield
     signal.signal(signal.SIGTERM, before)

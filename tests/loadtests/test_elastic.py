@@ -6,12 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from holdfast.cluster import LocalCluster, Shape
 from loadtests.elastic import __main__ as elastic
 from loadtests.elastic.cases import CASES
+from loadtests.elastic.holders import Holders, HoldersFailed
 from loadtests.elastic.stage import Stage
 from loadtests.elastic.turns import Turn
 from loadtests.harness.mixed_load import Cycle
-from tests.system.released.checkout import RELEASE_0_11, check_out
+from tests.system.released.checkout import LAST_RELEASE, check_out
 
 IN_CI = ("replace", "replicas", "groups")
 
@@ -23,8 +25,16 @@ IN_CI = ("replace", "replicas", "groups")
 )
 def test_change_under_load_fails_no_call_and_loses_no_lock(case, tmp_path, monkeypatch):
     monkeypatch.setattr("loadtests.elastic.cases.POOL_S_MAX", float("inf"))
-    sdk = f"--sdk={check_out(RELEASE_0_11, tmp_path / 'released')}/clientsdk"
+    sdk = f"--sdk={check_out(LAST_RELEASE, tmp_path / 'released')}/clientsdk"
     assert elastic.main([case, "--marks", "100", "--rate", "5", "--rounds", "1", "--seconds", "0", sdk]) == 0
+
+
+@pytest.mark.long
+def test_holder_process_counts_its_locks_and_fails_the_measurement_if_it_cannot_acquire() -> None:
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        assert Holders(cluster, 150, ttl_s=60).release() == 150
+        with pytest.raises(HoldersFailed):
+            Holders(cluster, 10, ttl_s=0.001)
 
 
 def test_row_counts_the_slowest_turn_and_the_cycles_in_moving_slots():

@@ -20,7 +20,7 @@ from loadtests.interfaces.loads import CYCLE, HEADLINE, HOLDFAST, REFERENCES, In
 from loadtests.interfaces.tables import Series, cost_table, gain_table
 from loadtests.interfaces.turns import Sample
 from tests.support.optional import needs
-from tests.system.released.checkout import RELEASE_0_11, require_commit
+from tests.system.released.checkout import LAST_RELEASE, require_commit
 
 HTTP = Interface(HOLDFAST, "HTTP", "http")
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the CPU time of other processes")
@@ -65,8 +65,8 @@ def test_headline_adds_its_peers_and_repeats_no_load() -> None:
 @needs("go")
 @pytest.mark.long
 def test_lean_client_builds_with_the_go_client_of_the_last_release(tmp_path: Path) -> None:
-    require_commit(RELEASE_0_11)
-    assert lean_client.build(tmp_path / "lean", RELEASE_0_11).is_file()
+    require_commit(LAST_RELEASE)
+    assert lean_client.build(tmp_path / "lean", LAST_RELEASE).is_file()
 
 
 class GrantsEverything(socketserver.StreamRequestHandler):
