@@ -1,5 +1,7 @@
 """Back up a cluster under load, delete it and restore it. Then do the same from one surviving data directory.
 
+A restore starts empty nodes and a router, and runs ``holdfast init --from``, which returns when the cluster serves.
+
 The clients and the agent keep running throughout. The exit code is 1 unless tenants, keys, windows, gates and offers
 survive, every new token is above every old one, and every old holder has stopped before its name is granted again.
 Backup and restore together must take under a minute and, from a million marks on, no more memory than a node.
@@ -31,6 +33,8 @@ from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import TokenTooOld
 from holdfast.locust._http import HttpClient
 from holdfast.locust._results import RequestFailed
+from holdfast_common.protocol.security.join_tokens import new_join_token
+from holdfast_shard.formation import FORMATION_FILE
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.mixed_load import (
     Clients,
@@ -46,6 +50,7 @@ from loadtests.scale.usage import memory_mib
 
 SHAPE = Shape(nodes=3, groups=2, replicas=3)
 GROUPS = range(1, SHAPE.groups + 1)
+NAME = "restored"
 MILLION = 1_000_000
 SECONDS_MAX = 60.0
 WAIT_S = 120.0
@@ -197,6 +202,7 @@ class Drill:
         self._safe = safe
         """A directory for the files that survive."""
         self._file = safe / "cluster.backup"
+        self._settings = safe / "holdfast.toml"
         self._key = ""
         self._highest_token = 0
         self.problems: list[str] = []
@@ -209,6 +215,7 @@ class Drill:
 
     async def run(self) -> None:
         self._key = await fill(self._cluster, self._options.marks)
+        self._use_shared_settings()
         async with connected(self._cluster, self._agent_url) as clients:
             await self._lose_and_restore(clients, online=True)
             await self._lose_and_restore(clients, online=False)
@@ -226,11 +233,9 @@ class Drill:
             if backup is None:
                 backup = await asyncio.to_thread(run_command, cluster, "backup", self._file, "--data", survivor)
             shutil.rmtree(survivor)
-            restore = await asyncio.to_thread(self._restore)
+            restore, started = await asyncio.to_thread(self._restore)
             name = "backup" if online else "backup --data"
             self._judge_commands(name, backup, restore, node_mib)
-            started = time.monotonic()
-            await asyncio.to_thread(self._start)
             async with asyncio.timeout(WAIT_S + self._options.ttl):
                 await self._judge_holders(name, holders, started, restore.output["token_floor"])
             self.problems += await missing_from(worker, self._options.marks)
@@ -271,38 +276,46 @@ class Drill:
         return [*holders, await session_holder(http, "holder/http", self._options.ttl)]
 
     def _destroy(self) -> Path:
-        """Kill all servers and delete their files, except for one data directory, whose path is returned."""
+        """Kill all servers and delete their data directories, except for one, whose path is returned."""
         cluster = self._cluster
         for process in (*cluster.nodes.values(), cluster.router):
             process.kill()
         survivor = (cluster.directory / f"node-{SHAPE.nodes}").rename(self._safe / "survivor")
         for directory in cluster.directory.glob("node-*"):
             shutil.rmtree(directory)
-        cluster.formation.unlink()
         return survivor
 
-    def _restore(self) -> Command:
-        """Restore the backup into the places where the local cluster expects its files."""
-        cluster, out = self._cluster, self._safe / "restored"
-        nodes = ",".join(cluster.node_addresses(SHAPE.nodes))
-        # Without --rerun-windows, every window would count as used, whether or not the backup has it.
-        closed = ("--closed-for", f"{self._options.ttl}s", "--rerun-windows")
-        restore = run_command(cluster, "restore", self._file, "--nodes", nodes, "--out", out, *closed)
-        for path in list(out.iterdir()):
-            path.rename(cluster.directory / path.name)
-        out.rmdir()
-        self._file.unlink()
-        return restore
+    def _use_shared_settings(self) -> None:
+        """Make the servers use one settings file from their next start on, so that empty nodes wait for ``init``."""
+        cluster, config = self._cluster, ["--config", str(self._settings)]
+        addresses = cluster.node_addresses(SHAPE.nodes)
+        (self._safe / "token").write_text(new_join_token(NAME).text)
+        self._settings.write_text(f'cluster = "{NAME}"\njoin = "{",".join(addresses)}"\njoin-token-file = "token"\n')
+        for node, address in zip(cluster.nodes.values(), addresses, strict=True):
+            node.arguments += [*config, "--listen", address]
+        at = cluster.router.arguments.index("--formation")
+        cluster.router.arguments[at : at + 2] = config
 
-    def _start(self) -> None:
-        cluster = self._cluster
+    def _restore(self) -> tuple[Command, float]:
+        """Restore the backup on empty nodes. Return the command, and the time at which the first node was founded."""
+        cluster, record = self._cluster, self._safe / "restored.json"
         for process in (*cluster.nodes.values(), cluster.router):
             process.start()
+        for node in cluster.nodes.values():
+            node.await_listening(time.monotonic() + WAIT_S)
+        # Without --rerun-windows, every window would count as used, whether or not the backup has it.
+        closed = ("--closed-for", f"{self._options.ttl}s", "--rerun-windows")
+        init = run_command(cluster, "init", "--config", self._settings, "--from", self._file, "--out", record, *closed)
         cluster.ready(WAIT_S, all_nodes=True)
+        self._file.unlink()
+        record.unlink()
+        # A node starts its groups after it has written this file, so the transfer does not count as closed time.
+        founded = min(path.stat().st_ctime for path in cluster.directory.glob(f"node-*/{FORMATION_FILE}"))
+        return init, time.monotonic() - (time.time() - founded)
 
     def _judge_commands(self, name: str, backup: Command, restore: Command, node_mib: float) -> None:
         marks, seconds = backup.output["marks"], backup.seconds + restore.seconds
-        for text, command in ((name, backup), ("restore", restore)):
+        for text, command in ((name, backup), ("init --from", restore)):
             figures = backup.output["bytes"] / 2**20, command.seconds, command.cpu_s, command.mib, node_mib
             self.commands.add_row(text, f"{marks:,}", *(f"{each:.1f}" for each in figures))
             if marks >= MILLION and command.mib > node_mib:
