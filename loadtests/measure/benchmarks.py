@@ -1,4 +1,7 @@
-"""The benchmarks of ``make measure``, in the order in which they run."""
+"""The benchmarks of ``make measure``, in the order in which they run.
+
+A benchmark has a published table in ``make measure``, or it goes. ``tests/loadtests/test_published.py`` checks that.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,12 @@ from loadtests.compare.peers import PEERS
 from loadtests.compare.peers.etcd import Etcd
 from loadtests.harness.leaders import DEPLOY_GROUPS
 from loadtests.harness.workers import RunFailed
-from tests.system.released.checkout import RELEASE_0_11, check_out
+from tests.system.released.checkout import LAST_RELEASE, check_out
 
 from .results import ROOT
 
-LAST_RELEASE = "load-reports/0.11.0"
-RELEASED_SDK = f"--sdk {LAST_RELEASE}/clientsdk"
+RELEASED_TREE = f"load-reports/{LAST_RELEASE}"
+RELEASED_SDK = f"--sdk {RELEASED_TREE}/clientsdk"
 BUILD = ".venv/compiled-packages"
 
 
@@ -49,7 +52,7 @@ def require_etcd() -> None:
 
 
 def unpack_last_release() -> None:
-    check_out(RELEASE_0_11, ROOT / LAST_RELEASE)
+    check_out(LAST_RELEASE, ROOT / RELEASED_TREE)
 
 
 ROUTINE = {
@@ -97,6 +100,7 @@ ON_REQUEST = {
     ),
     "machines": Benchmark(6, "loadtests.scale machines --tls"),
     "memory": Benchmark(27, "loadtests.scale tenants --rounds 4 --seconds 4 --repetitions 5"),
+    "isolation": Benchmark(3, "loadtests.tenants --seconds 9"),
     "floods": Benchmark(30, "loadtests.floods --repetitions 5"),
     "overload": Benchmark(
         16,
