@@ -29,8 +29,10 @@ SAMPLES = Path(__file__).with_name("samples")
 RELEASES = ("0.1.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
 WITH_SLOT_MOVES = RELEASES[RELEASES.index("0.5.0") :]
 """The releases that move slots and take backups. Only they have files in ``SAMPLES``."""
-BELOW_SERVING_LEVEL = RELEASES[: RELEASES.index("0.9.0")]
+BELOW_SERVING_LEVEL = RELEASES[: RELEASES.index("0.12.0")]
 """The releases whose data a node opens only with the operator's consent."""
+WITH_OFFLINE_RESTORE = WITH_SLOT_MOVES[: WITH_SLOT_MOVES.index("0.12.0") + 1]
+"""The releases that restored a backup into directories. Only their samples have the folder ``restored``."""
 PORTS = range(19_401, 19_406)
 """The ports of the samples' nodes, which their files contain. No test and no local cluster picks one of them."""
 PREFIXES = ("early", "late")
@@ -103,7 +105,7 @@ def running(*arguments: str | Path) -> Iterator[dict[str, Any]]:
 
 @contextmanager
 def serving(restored: Path) -> Iterator[str]:
-    """Run a restored cluster of one node, and yield its URL."""
+    """Run the directories that a release has restored for one node, and yield the cluster's URL."""
     with ExitStack() as stack:
         stack.enter_context(running("node", "run", "--data", restored / "node-1"))
         router = running("router", "--formation", restored / "formation.json", "--listen", "127.0.0.1:0")

@@ -7,11 +7,11 @@ import json
 import pytest
 
 import holdfast.admin
-from tests.support.ports import free_addresses
+from tests.support.restoring import RestoredCluster
 
 from ..integration import running
 from .crashes import GATE_TOKEN, MOVE_STEPS, NODES, gates_of, unpack_crashes
-from .samples import RELEASES, RESTORE_OPTIONS, WITH_SLOT_MOVES, files_in, serving, wait_until_raised
+from .samples import RELEASES, WITH_SLOT_MOVES, files_in, wait_until_raised
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
@@ -43,12 +43,10 @@ async def test_backup_that_a_release_took_during_a_slot_move_is_restored(version
 
 
 async def assert_is_restored(backup, expected):
-    """Restore the backup and run its node, both without consent. Check the API keys, gates and tokens."""
-    out, keys = backup.with_name("restored"), expected["keys"]
-    options = ["--nodes", *free_addresses(1), "--replicas", "1", *RESTORE_OPTIONS]
-    done = running.holdfast("restore", str(backup), "--out", str(out), *options)
-    assert done.returncode == 0, done.stderr
-    with serving(out) as url:
+    """Restore the backup onto a node without consent. Check the API keys, gates and tokens."""
+    keys = expected["keys"]
+    with RestoredCluster(backup, backup.with_name("restored"), operator_key=keys["operator"]) as cluster:
+        url = cluster.url
         async with holdfast.connect(url, keys["shop"], timeout=60) as client:
             for grant in expected["grants"]:
                 async with client.lock(grant["name"]) as lock:

@@ -30,7 +30,7 @@ from holdfast_shard.recorder.channel import FILE
 from holdfast_shard.recorder.schema import INSERTS
 from tests.shard.recorder.store import Store
 from tests.support.polling import until
-from tests.support.ports import free_addresses
+from tests.support.restoring import RestoredCluster
 from tests.support.tenants import meta_of
 
 from ..integration import running
@@ -42,6 +42,7 @@ from .samples import (
     PAUSED_NAMES,
     RESTORE_OPTIONS,
     SAMPLES,
+    WITH_OFFLINE_RESTORE,
     WITH_SLOT_MOVES,
     audit_numbers,
     contents,
@@ -57,6 +58,7 @@ from .samples import (
 
 PARAMETERS = (*WITH_SLOT_MOVES[:-1], pytest.param(WITH_SLOT_MOVES[-1], marks=pytest.mark.suite("test-long")))
 """The versions as parameters. CI starts the clusters of the newest on each change."""
+until_0_12 = pytest.mark.parametrize("expected", PARAMETERS[: len(WITH_OFFLINE_RESTORE)], indirect=True)
 since_0_6 = pytest.mark.parametrize("expected", PARAMETERS[1:], indirect=True)
 since_0_7 = pytest.mark.parametrize("expected", PARAMETERS[2:], indirect=True)
 since_0_8 = pytest.mark.parametrize("expected", PARAMETERS[3:], indirect=True)
@@ -146,6 +148,7 @@ async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expe
         )
 
 
+@until_0_12
 @pytest.mark.long
 @pytest.mark.timeout(480)
 async def test_restored_directory_starts_with_all_that_the_restore_kept(expected, consent, tmp_path):
@@ -155,13 +158,12 @@ async def test_restored_directory_starts_with_all_that_the_restore_kept(expected
 
 
 @pytest.mark.long
+@pytest.mark.timeout(240)
 async def test_backup_is_restored_as_its_own_release_restored_it(expected, tmp_path):
-    options = ["--nodes", *free_addresses(1), "--replicas", "1", *RESTORE_OPTIONS]
-    done = running.holdfast("restore", str(tmp_path / "cluster.backup"), "--out", str(tmp_path / "new"), *options)
-    assert done.returncode == 0, done.stderr
-    with serving(tmp_path / "new") as url:
-        assert await contents(url, expected["keys"]) == expected["restored"]
-        await assert_level_and_tokens_rise(url, expected)
+    keys = expected["keys"]
+    with RestoredCluster(tmp_path / "cluster.backup", tmp_path / "new", operator_key=keys["operator"]) as cluster:
+        assert await contents(cluster.url, keys) == expected["restored"]
+        await assert_level_and_tokens_rise(cluster.url, expected)
 
 
 @since_0_6
