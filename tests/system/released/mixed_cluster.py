@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from typing import Any
 from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
 from holdfast_common.protocol.layout import meta_replicas
+from tests.support import offline
 from tests.support.agent import AgentProcess
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses, free_ports
@@ -24,15 +26,25 @@ from .checkout import environment_of
 WORKER = Path(__file__).with_name("worker.py")
 
 
-class Servers:
-    """A cluster whose servers are stopped and started one by one, each by the release that is said."""
+def form_with(release: Mapping[str, str], *options: str) -> dict[str, str]:
+    """Form a cluster with ``holdfast node form``, which the releases up to 0.12.0 have, and return its keys."""
+    done = holdfast("node", "form", *options, environment=release)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
 
-    def __init__(self, directory: Path, release: Mapping[str, str], node_count: int = 3) -> None:
+
+class Servers:
+    """A formed cluster whose servers are stopped and started one by one, each with any release.
+
+    ``formed_by`` is the environment of an earlier release. Without it, the current code forms the cluster.
+    """
+
+    def __init__(self, directory: Path, formed_by: Mapping[str, str] | None = None, node_count: int = 3) -> None:
         self._data = directory / "cluster"
         *nodes, first, second = free_ports(node_count + 2)
         addresses = ",".join(f"127.0.0.1:{port}" for port in nodes)
-        command = [HOLDFAST, "node", "form", "--nodes", addresses, "--out", str(self._data)]
-        formed = json.loads(subprocess.run(command, env=release, check=True, capture_output=True).stdout)
+        options = ("--nodes", addresses, "--out", str(self._data))
+        formed = offline.form(*options) if formed_by is None else form_with(formed_by, *options)
         self.addresses = addresses
         self.store = directory / "tokens"
         self.store.mkdir()
@@ -117,14 +129,25 @@ class Servers:
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
-    def join(self, number: int) -> None:
-        """Add a node of the current release, and check that it gets this number."""
+    def join(self, number: int, address: str | None = None) -> None:
+        """Add a node of the current release, by default at a new address, and check that it gets this number."""
         name, token = f"node-{number}", self.result_of("node", "token")["token"]
         environment = {**os.environ, "HOLDFAST_NODE_JOIN_TOKEN": token}
-        self.start(name, environment, "--join", self.addresses, "--advertise", *free_addresses(1))
+        self.start(name, environment, "--join", self.addresses, "--advertise", address or free_addresses(1)[0])
         said = self.running[name].stdout
         assert said is not None
         assert json.loads(said.readline())["node"] == number
+
+    def replace_disk(self, lost: int, successor: int) -> None:
+        """Kill one of the first nodes and erase its disk. Let a node join at its address, and take its replicas."""
+        with self.running.pop(f"node-{lost}") as node:
+            node.kill()
+        shutil.rmtree(self._data / f"node-{lost}")
+        self.join(successor, self.addresses.split(",")[lost - 1])
+        state = self.result_of("cluster", "wait")
+        assert lost not in [node["node"] for node in state["nodes"]]
+        assert all(successor in group["voters"] and lost not in group["voters"] for group in state["groups"])
+        wait_until(self.is_well, f"node {successor} to catch up", 60)
 
     def levels(self) -> set[int]:
         return {group.level for node in self.status().nodes for group in node.groups}

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import subprocess
 import uuid
 
 import pytest
 
 from tests.support.ports import free_addresses
 
-from ..integration.running import HOLDFAST
-from .checkout import RELEASE_0_11, check_out, environment_of
+from .checkout import LAST_RELEASE, check_out, environment_of
+from .mixed_cluster import form_with
 from .test_sessions import router, start
 
 pytestmark = pytest.mark.long
 
 
 def test_retry_at_a_router_of_another_release_creates_nothing(tmp_path):
-    old, data = environment_of(check_out(RELEASE_0_11, tmp_path / "old")), tmp_path / "cluster"
-    form = [HOLDFAST, "node", "form", "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data)]
-    keys = json.loads(subprocess.run(form, env=old, check=True, capture_output=True).stdout)
+    old, data = environment_of(check_out(LAST_RELEASE, tmp_path / "old")), tmp_path / "cluster"
+    keys = form_with(old, "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data))
     with contextlib.ExitStack() as stack:
         start(stack, os.environ, "node", "run", "--data", data / "node-1")
         routers = [router(stack, release, data, keys["api_key"]) for release in (old, os.environ)]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.polling import wait_until
 
-from .checkout import RELEASE_0_11, check_out, environment_of
+from .checkout import LAST_RELEASE, check_out, environment_of
 from .mixed_cluster import Servers, Worker
 
 TODAY = dict(os.environ)
@@ -16,7 +16,7 @@ TODAY = dict(os.environ)
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_nodes_of_both_releases_exchange_replicas_and_slots(tmp_path):
-    before = environment_of(check_out(RELEASE_0_11, tmp_path / "released"))
+    before = environment_of(check_out(LAST_RELEASE, tmp_path / "released"))
     releases = {"node-1": before, "node-2": before, "node-3": TODAY, "router-1": before, "router-2": TODAY}
     with closing(Servers(tmp_path, before)) as servers:
         for name, release in releases.items():

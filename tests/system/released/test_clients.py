@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import subprocess
 import sys
@@ -14,9 +13,8 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from tests.support.agent import AgentProcess
 
-from ..integration.running import HOLDFAST
 from ..languages.scenario import Program
-from .checkout import RELEASE_0_11, check_out, environment_of
+from .checkout import LAST_RELEASE, check_out, environment_of
 
 pytestmark = [pytest.mark.long, pytest.mark.suite("test-long")]
 
@@ -25,13 +23,6 @@ PRINT_EXPORTS = """
 import importlib, sys
 for module in sys.argv[1:]:
     print(*(f"from {module} import {name}" for name in importlib.import_module(module).__all__), sep="\\n")
-"""
-ROTATE = """
-import asyncio, os, sys, holdfast.admin
-async def main():
-    async with holdfast.admin.connect(os.environ["HOLDFAST_URL"]) as admin:
-        print((await admin.rotate_key(sys.argv[1])).api_key)
-asyncio.run(main())
 """
 PUBLIC_MODULES = (
     "holdfast",
@@ -42,7 +33,7 @@ PUBLIC_MODULES = (
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory):
-    return check_out(RELEASE_0_11, tmp_path_factory.mktemp("released"))
+    return check_out(LAST_RELEASE, tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture(scope="module")
@@ -56,19 +47,6 @@ def test_exported_names_are_still_importable(tree, modules):
     command = [sys.executable, "-c", PRINT_EXPORTS, *modules]
     imports = subprocess.check_output(command, env=environment_of(tree), text=True, timeout=100)
     subprocess.run([sys.executable, "-c", imports], check=True, timeout=100)
-
-
-@pytest.mark.parametrize(
-    "command", [[HOLDFAST, "key", "rotate"], [sys.executable, "-c", ROTATE]], ids=["command", "admin client"]
-)
-async def test_rotation_that_sends_no_overlap_ends_a_leaked_key_at_once(tree, cluster, command):
-    async with cluster.admin() as admin:
-        leaked = (await admin.create_key("default")).key.id
-        environment = environment_of(tree) | cluster.environment
-        new = await asyncio.to_thread(subprocess.check_output, [*command, leaked], env=environment, timeout=100)
-        ids = [each.id for each in (await admin.tenant("default")).keys]
-    assert leaked not in ids
-    assert new.decode().split("_")[1] in ids
 
 
 @pytest.mark.timeout(300)

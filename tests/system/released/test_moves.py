@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from contextlib import closing
 
 import pytest
@@ -14,9 +13,10 @@ from holdfast.errors import HoldfastError
 from holdfast_common.servers.formation import read_formation
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
+from tests.support.replacement import replace_node
 
-from .checkout import RELEASE_0_11, check_out, environment_of
-from .mixed_cluster import HOLDFAST, Servers
+from .checkout import LAST_RELEASE, check_out, environment_of
+from .mixed_cluster import Servers
 
 pytestmark = pytest.mark.long
 
@@ -43,7 +43,7 @@ def wait_for(servers, router, *nodes):
 
 
 def test_two_nodes_that_swap_addresses_serve_without_the_third(tmp_path):
-    with closing(Servers(tmp_path, TODAY)) as servers:
+    with closing(Servers(tmp_path)) as servers:
         first, second, _ = addresses_in(tmp_path)
         servers.start("node-1", TODAY, "--listen", second)
         servers.start("node-2", TODAY, "--listen", first)
@@ -53,7 +53,7 @@ def test_two_nodes_that_swap_addresses_serve_without_the_third(tmp_path):
 
 def test_replacement_finds_nodes_that_have_moved_and_a_router_prefers_it_to_the_old_disk(tmp_path):
     data, (first, second, third) = tmp_path / "cluster", free_addresses(3)
-    with closing(Servers(tmp_path, TODAY)) as servers:
+    with closing(Servers(tmp_path)) as servers:
         servers.start("node-1", TODAY, "--listen", first)
         servers.start("node-2", TODAY, "--listen", second)
         servers.start("node-3", TODAY)
@@ -62,8 +62,7 @@ def test_replacement_finds_nodes_that_have_moved_and_a_router_prefers_it_to_the_
         for name in ("node-3", "node-2", "node-1"):
             servers.stop(name)
         (data / "node-3").rename(data / "node-lost")
-        replace = ["node", "replace", "--node", "3", "--out", data / "node-3", data / "node-1", data / "node-2"]
-        subprocess.run([HOLDFAST, *replace], check=True, capture_output=True)
+        replace_node(3, [data / "node-1", data / "node-2"], data / "node-3")
         servers.start("node-1", TODAY, "--listen", first)
         servers.start("node-2", TODAY, "--listen", second)
         servers.start("node-3", TODAY, "--listen", third)
@@ -76,7 +75,7 @@ def test_replacement_finds_nodes_that_have_moved_and_a_router_prefers_it_to_the_
 
 
 def test_nodes_move_beside_the_last_release(tmp_path):
-    before = environment_of(check_out(RELEASE_0_11, tmp_path / "released"))
+    before = environment_of(check_out(LAST_RELEASE, tmp_path / "released"))
     first, second = free_addresses(2)
     with closing(Servers(tmp_path, before)) as servers:
         servers.start("node-1", before, "--listen", first)

@@ -15,7 +15,8 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
 from ..integration.running import HOLDFAST
-from .checkout import RELEASE_0_11, check_out, environment_of
+from .checkout import LAST_RELEASE, check_out, environment_of
+from .mixed_cluster import form_with
 
 pytestmark = pytest.mark.long
 
@@ -37,9 +38,8 @@ def router(stack, release, data, key):
 
 
 def test_session_from_either_router_is_served_by_both(tmp_path):
-    old, data = environment_of(check_out(RELEASE_0_11, tmp_path / "old")), tmp_path / "cluster"
-    form = [HOLDFAST, "node", "form", "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data)]
-    key = json.loads(subprocess.run(form, env=old, check=True, capture_output=True).stdout)["api_key"]
+    old, data = environment_of(check_out(LAST_RELEASE, tmp_path / "old")), tmp_path / "cluster"
+    key = form_with(old, "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data))["api_key"]
     with contextlib.ExitStack() as stack:
         start(stack, os.environ, "node", "run", "--data", data / "node-1")
         routers = [router(stack, release, data, key) for release in (old, os.environ)]

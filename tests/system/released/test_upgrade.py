@@ -16,9 +16,10 @@ from loadtests.harness.filler import Filler
 from loadtests.harness.used import HELD, hold_locks
 from loadtests.scale.long_logs import PADDING
 from tests.support.polling import until, wait_until
+from tests.support.restoring import RestoredCluster
 from tests.support.sources import copy_checkout
 
-from .checkout import RELEASE_0_11, ROOT, check_out, environment_of
+from .checkout import LAST_RELEASE, ROOT, check_out, environment_of
 from .mixed_cluster import Agent, Servers, Worker
 
 TODAY = dict(os.environ)
@@ -31,8 +32,9 @@ SERVERS = ("node-1", "node-2", "node-3", "router-1", "router-2")
     "rolled_back",
     [pytest.param(SERVERS[:1], id="one-node", marks=pytest.mark.suite("test-long")), pytest.param(SERVERS, id="all")],
 )
-def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path, rolled_back):
-    tree = check_out(RELEASE_0_11, tmp_path / "released")
+def test_upgrade_rollback_disk_replacement_and_growth_do_not_disturb_callers(tmp_path, short_path, rolled_back):
+    """The last release has formed the cluster. Its backup is restored at the end."""
+    tree = check_out(LAST_RELEASE, tmp_path / "released")
     before = environment_of(tree)
 
     def check_callers():
@@ -63,16 +65,18 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
 
         install(TODAY, SERVERS)
         reload_agents(ROOT)
-        done = servers.run("upgrade", "--yes")
-        assert done.stdout == f"the cluster is at level {NEWEST}, it was at {SERVING_LEVEL}\n", done.stderr
+        raise_level(servers)
         check_callers()
 
         assert servers.result_of("backup", str(tmp_path / "backup"))["level"] == NEWEST
         servers.result_of("cluster", "wait")
-        servers.join(4)
+        servers.replace_disk(2, successor=4)
+        check_callers()
+
+        servers.join(5)
         groups = servers.result_of("cluster", "set", "--groups", "3", "--yes")["groups"]
         assert [group["slots"] // 1365 for group in groups[1:]] == [1, 1, 1]
-        assert any(4 in group["voters"] for group in groups)
+        assert any(5 in group["voters"] for group in groups)
         check_callers()
 
         servers.result_of("pool", "create", "second", "--groups", "1", "--yes")
@@ -82,10 +86,14 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
         for worker in workers:
             worker.end()
         wait_until(lambda: days_add_up(servers), "the usage by day to match the totals", 60)
+        servers.result_of("backup", str(tmp_path / "backup"))
 
-        servers.stop("node-3")
-        servers.start("node-3", before)
-        assert servers.running["node-3"].wait(60) == 3
+        if NEWEST > SERVING_LEVEL:
+            servers.stop("node-3")
+            servers.start("node-3", before)
+            assert servers.running["node-3"].wait(60) == 3
+
+    assert_tokens_rise_after_a_restore(servers, tmp_path / "backup", default=servers.api_key, pooled=made["api_key"])
 
 
 @pytest.mark.long
@@ -93,7 +101,7 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
 @pytest.mark.timeout(600)
 def test_release_with_a_new_level_can_be_rolled_back_until_the_cluster_is_upgraded(tmp_path):
     after = environment_of(release_with_next_level(tmp_path / "next"))
-    with closing(Servers(tmp_path, TODAY)) as servers:
+    with closing(Servers(tmp_path)) as servers:
         for name in SERVERS:
             servers.start(name, TODAY)
         wait_until(servers.is_well, "this release to serve", 60)
@@ -123,10 +131,16 @@ def test_release_with_a_new_level_can_be_rolled_back_until_the_cluster_is_upgrad
 
 @pytest.mark.long
 @pytest.mark.soak
-@pytest.mark.timeout(900)
-def test_used_cluster_keeps_its_locks_through_an_upgrade_and_a_rollback(tmp_path, short_path):
+@pytest.mark.timeout(1200)
+def test_used_cluster_keeps_its_locks_through_upgrades_a_rollback_and_a_lost_disk(tmp_path, short_path):
     """Each release takes over the other's snapshots and long logs, while the SDKs of both work."""
-    tree = check_out(RELEASE_0_11, tmp_path / "released")
+
+    def check_locks():
+        for worker in workers:
+            worker.check()
+        assert tokens_under("orders/", servers) == tokens
+
+    tree = check_out(LAST_RELEASE, tmp_path / "released")
     before = environment_of(tree)
     with closing(Servers(tmp_path, before)) as servers:
         for name in SERVERS:
@@ -143,11 +157,35 @@ def test_used_cluster_keeps_its_locks_through_an_upgrade_and_a_rollback(tmp_path
             asyncio.run(fill_logs(servers))
             servers.install(release, names)
             agent.install(installed)
-            for worker in workers:
-                worker.check()
-            assert tokens_under("orders/", servers) == tokens
+            check_locks()
+
+        servers.install(TODAY, SERVERS)
+        agent.install(ROOT)
+        raise_level(servers)
+        check_locks()
+
+        servers.replace_disk(2, successor=4)
+        check_locks()
+        servers.stop("node-1")  # Each group now needs the new node.
+        check_locks()
         for worker in workers:
             worker.end()
+
+
+def raise_level(servers):
+    """Take the last step of an upgrade, which changes nothing unless this release adds a level."""
+    done = servers.run("upgrade", "--yes")
+    previous = f"it was at {SERVING_LEVEL}" if NEWEST > SERVING_LEVEL else "as before"
+    assert (done.returncode, done.stdout) == (0, f"the cluster is at level {NEWEST}, {previous}\n"), done.stderr
+
+
+def assert_tokens_rise_after_a_restore(servers, backup, **api_keys):
+    """Restore the backup, and compare a new token of each tenant's locks with the last one that a worker has stored."""
+    operator_key = servers.environment["HOLDFAST_OPERATOR_KEY"]
+    with RestoredCluster(backup, backup.with_name("restored"), operator_key=operator_key) as cluster:
+        for tenant, key in api_keys.items():
+            with holdfast.sync.connect(cluster.url, key, timeout=60) as client, client.lock("busy/0") as lock:
+                assert lock.token > int((servers.store / tenant / "busy-0").read_text())
 
 
 def release_with_next_level(tree):
