@@ -77,7 +77,7 @@ class Peers:
     def __init__(self, identity: str) -> None:
         # The processes of one service have the same address, so only the number tells a failed one from its siblings.
         host = socket.gethostname() + (f"#{child.number}" if (child := this_child()) else "")
-        self.own_record = RouterRecord(identity, host, has_history=True)
+        self.own_record = RouterRecord(identity, host)
         self._relay_connections: dict[int, Connection] = {}
         """The connections to the nodes, which relay messages."""
         self._routers_by_node: dict[int, list[RouterRecord]] = {}

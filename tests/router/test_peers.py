@@ -4,11 +4,11 @@ import asyncio
 import json
 import sys
 
+import msgspec
 import pytest
 
-from holdfast_common.protocol.relay import PAYLOAD_BYTES_MAX, RouterState
+from holdfast_common.protocol.relay import PAYLOAD_BYTES_MAX, RouterRecord, RouterState
 from holdfast_router.peers import Notice, Query
-from holdfast_shard.node.relay import BROADCAST_WINDOW_S
 from tests.router.routers import Node
 from tests.support.polling import until
 
@@ -48,15 +48,9 @@ async def test_query_returns_responses_and_names_routers_that_cannot_respond(rou
     assert set(too_large.missing) == {second.own_record, third.own_record}
 
 
-async def test_starting_router_is_listed_with_the_flags_that_0_11_0_requires(node, routers):
-    observer, listed = routers[0].peers, set()
-    await asyncio.sleep(BROADCAST_WINDOW_S)  # After that, the node sends each change at once.
-    observer.on_change(lambda: listed.update(observer.others()))
-
-    routers.append(await node.router())
-
-    await until(lambda: routers[-1].peers.own_record in listed)
-    assert all(each.is_peer and each.has_history for each in listed)
+def test_record_of_a_router_of_0_12_0_is_decoded():
+    sent = msgspec.msgpack.encode(["id", "host", "host:1", RouterState.UP, True, True])
+    assert msgspec.msgpack.decode(sent, type=RouterRecord) == RouterRecord("id", "host", "host:1")
 
 
 async def test_failing_handler_does_not_disconnect_its_router(routers):

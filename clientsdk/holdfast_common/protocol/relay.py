@@ -38,9 +38,7 @@ class RouterRecord(Struct, array_like=True, frozen=True):
     address: str = ""
     """The address on which the router listens for SDKs, or an empty string if that is not known."""
     state: RouterState = RouterState.UP
-    is_peer: bool = True
-    has_history: bool = False
-    """Routers set this field and ``is_peer``, because servers of 0.11.0 leave out a router without them."""
+    # Routers of 0.12.0 append two flags that nothing reads, so no field can be added while that release is supported.
 
     @property
     def name(self) -> str:

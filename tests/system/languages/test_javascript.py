@@ -312,31 +312,27 @@ server.close().closeAllConnections()
     run(program, cluster)
 
 
-def test_recipe_without_a_secret_is_released_and_requested_once_more(cluster):
-    """A router of 0.11.0 grants such a recipe until it has heard of a leader, and an older cluster always does."""
+def test_recipe_without_a_secret_is_released_and_asks_for_the_upgrade(cluster):
     program = """
-let [requests, secrets] = [[], []]
+const requests = []
 const server = (await import('node:http')).createServer((request, response) => {
-  requests.push([request.url.slice(4), request.headers['idempotency-key']])
+  requests.push(request.url.slice(4))
   const grant = { name: 'a', token: requests.length, lock_id: 'id', expires_in_ms: 30_000 }
-  if (request.url === '/v1/hold/resume') return response.write('event: kept\\ndata: {"expires_in_ms":30000}\\n\\n')
   response.setHeader('content-type', 'application/json')
-  response.end(JSON.stringify(request.url === '/v1/release' ? {} : { ...grant, secret: secrets.shift() ?? '' }))
+  response.end(JSON.stringify(request.url === '/v1/release' ? {} : { ...grant, secret: '' }))
 })
 await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve))
 const client = new Holdfast({ url: `http://127.0.0.1:${server.address().port}` })
 async function assertRequests(...paths) {
   while (requests.length < paths.length) await new Promise((resolve) => setTimeout(resolve, 10))
-  assert.deepEqual(requests.splice(0).map(([path]) => path), paths)
+  assert.deepEqual(requests.splice(0), paths)
 }
 
-secrets = ['', 'secret']
-assert.equal(await client.lead('a', { maxStepMs: Infinity }, (leadership) => leadership.token), 3)
-assert.notEqual(requests[0][1], requests[2][1])
-await assertRequests('campaign', 'release', 'campaign', 'hold/resume', 'release')
+await assert.rejects(client.lead('a', { maxStepMs: Infinity }, assert.fail), { code: 'version-mismatch' })
+await assertRequests('campaign', 'release')
 
 await assert.rejects(client.claim({ names: ['a'] }), { code: 'version-mismatch' })
-await assertRequests('claim', 'release', 'claim', 'release')
+await assertRequests('claim', 'release')
 
 await assert.rejects(client.once('a', { everyMs: 60_000 }, assert.fail), { code: 'version-mismatch' })
 await assertRequests('once', 'release')

@@ -283,9 +283,8 @@ function breakLock(scope, lock) {
     async request(given) {
       present = await reread(scope, lock);
       if (String(tokensOf(present)) !== String(tokens)) throw refusal("The holders have changed. Cancel, and check who holds the lock now.");
-      // The tokens keep the request from hitting a holder that arrives after this check. Routers of 0.11.0 accept no list.
-      const token = tokens.length > 1 ? tokens : tokens[0];
-      return ["lock.break", { tenant: scope.asked, name: lock.name, token, reason: given.reason, now: "now" in given }];
+      // The tokens keep the request from hitting a holder that arrives after this check.
+      return ["lock.break", { tenant: scope.asked, name: lock.name, token: tokens, reason: given.reason, now: "now" in given }];
     },
     done: (given) => {
       if (unlisted > 0) return `The lock was taken from ${tokens.length} holders. The others keep it.`;

@@ -92,7 +92,7 @@ def numbers_on(disk, identities=None):
     )
 
 
-@pytest.mark.parametrize("body", [encode({"c": 6}), b""], ids=["lower number", "from before the upgrade"])
+@pytest.mark.parametrize("body", [encode({"c": 6}), encode({})], ids=["lower number", "no number"])
 def test_number_that_a_third_node_passed_on_refuses_the_copy(body):
     numbers = numbers_on(SimDisk())
     numbers.merge(encode({"b": 1, "c": 7}))

@@ -40,6 +40,7 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
             formation.node(1).identity,
             levels=levels,
             members=encode(Addresses()),
+            writes=encode({}),
         )
         connection.send(Msg.WELCOME, 0, 0, encode(said))
 
