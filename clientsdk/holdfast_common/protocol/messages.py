@@ -166,7 +166,7 @@ class Hello(Struct, array_like=True):
     node: int = 0
     identity: str = ""
     agent: str = ""
-    """The client's software, such as ``holdfast-python/0.11.0``."""
+    """The client's software, such as ``holdfast-python/0.12.0``."""
     levels: tuple[int, int] = (1, 1)
     """The oldest and newest level that the sending server supports (``holdfast_common.protocol.levels``)."""
     wall_ms: int = 0

@@ -22,7 +22,7 @@ from ._orphans import Orphans, set_subreaper
 from .lookup import start_error
 
 _REAPER = Path(holdfast.__file__).parent / "cli" / "_reaper.py"
-"""The reaper program. It must stay at this path, by which the commands of 0.11.0 recognize it."""
+"""The reaper program. It must stay at this path, by which the commands of other releases recognize it."""
 _POLL_S = 0.05
 
 

@@ -136,7 +136,7 @@ async def test_list_under_a_tag_does_not_continue_at_a_position_in_another_group
         return Answers(bytes([Status.OK]), [0], [0], {0: [[], "7:{t}a"]})
 
     admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: GROUPS, lambda tenant, name: (2, 7), None)
-    cursor = "1/3000:"  # A router of 0.11.0 reads every group.
+    cursor = "1/3000:"  # The tag's slot has moved since the previous page.
     for _ in range(2):
         page = await admin.locks(SimpleNamespace(number=1), ListLocks(prefix="{t}", cursor=cursor), charged=False)
         cursor = page.cursor
