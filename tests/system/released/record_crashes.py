@@ -18,7 +18,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tarfile
 import tempfile
@@ -30,9 +29,9 @@ from typing import Any
 import holdfast
 import holdfast.admin
 from holdfast_common.protocol.names import slot_of
+from tests.support import offline
 from tests.support.polling import wait_until
 
-from ..integration.running import HOLDFAST
 from .crashes import CRASHES, GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster
 from .record_samples import command, hide_host_name, without_owner
 from .samples import PORTS, reserved_ports
@@ -59,7 +58,7 @@ logging.Logger.handle = stop_at_step
 def form() -> Cluster:
     """Write the directories of a new cluster."""
     addresses = ",".join(f"127.0.0.1:{port}" for port in PORTS[: len(NODES)])
-    formed = json.loads(subprocess.check_output([HOLDFAST, "node", "form", "--nodes", addresses, "--out", "live"]))
+    formed = offline.form("--nodes", addresses, "--out", "live")
     return Cluster(Path("live"), {"operator": formed["operator_key"]})
 
 

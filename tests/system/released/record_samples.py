@@ -3,12 +3,12 @@
 Run this once for each release, on Linux. It writes ``samples/VERSION.tar.xz``, with these contents:
 
 - ``cluster``: the directory of a local cluster that has gained a node, a group and a pool, and has had a disk replaced
-  and an audit file trimmed
-- ``cluster.backup``, and the directory ``restored`` that ``holdfast restore`` makes from it
+  as 0.12.0 did it, and an audit file trimmed
+- ``cluster.backup``: a backup of that cluster
 - ``founded`` and ``refounded``: the settings, record and node of ``holdfast init``, without and with that backup
 - ``machine``: like ``founded``, but with three processes, of which the last is removed. Its journals have pauses,
   with and without a restriction
-- ``formed``: the directories of ``holdfast node form``, of which the first is marked as started late
+- ``formed``: the directories that ``holdfast up`` forms, of which the first is marked as started late
 - ``history``: the history file of one of the cluster's nodes, with a floor as if it had been full
 - ``tenants.toml``: a file with a plan of its own, which has been applied to the cluster
 - ``agent.state``: the file that an agent passes on when it reloads
@@ -56,8 +56,10 @@ from holdfast_shard.raft.disk import RealDisk
 from holdfast_shard.recorder import retention
 from holdfast_shard.recorder.channel import FILE, WAL_FILE
 from tests.shard.recorder.store import Store
+from tests.support import offline
 from tests.support.history import await_records, await_traces
 from tests.support.polling import until, wait_until
+from tests.support.replacement import replace_node
 
 from ..integration.running import HOLDFAST
 from .history import served_by
@@ -81,12 +83,11 @@ from .samples import (
     reserved_ports,
     rows,
     running,
-    serving,
 )
 
 HOUR_S = 3600
 YEAR_S = 365 * 24 * HOUR_S
-DIRECTORIES = ("cluster", "restored", "founded", "refounded", "machine", "formed", "history")
+DIRECTORIES = ("cluster", "founded", "refounded", "machine", "formed", "history")
 FILES = ("cluster.backup", "tenants.toml", "agent.state", ".total.fence", "expected.json")
 TENANTS = """
 [plans.gold]
@@ -333,7 +334,7 @@ def replace_disk(data: Path, nodes: dict[int, Path], voters: list[set[int]]) -> 
         if {down in group for group in voters if lost in group} == {True, False}
     )
     shutil.rmtree(nodes[lost])
-    command("node", "replace", "--node", str(lost), "--out", nodes[lost], *(nodes[n] for n in nodes if n != lost))
+    replace_node(lost, [path for number, path in nodes.items() if number != lost], nodes[lost])
     with ExitStack() as stack:
         for number in nodes.keys() - {down}:
             stack.enter_context(running("node", "run", "--data", nodes[number]))
@@ -435,18 +436,13 @@ def record() -> None:
     replace_disk(data, nodes, [set(each) for each in expected["voters"]])
     expected["trimmed"] = trim_audit([nodes[node] for node in expected["voters"][0]])
 
-    options = ["--nodes", LONE_NODE, "--replicas", "1", *RESTORE_OPTIONS]
-    command("restore", "cluster.backup", "--out", "restored", *options)
-    with serving(shutil.copytree(Path("restored"), Path("copy"))) as url:
-        expected["restored"] = asyncio.run(contents(url, keys))
-
     with initialized(with_settings(Path("founded"))) as (url, result):
         fill_with_sdk(url, result["api_key"], PREFIXES[0])
         expected["founded"] = {"result": result, "rows": asyncio.run(rows(url, result["api_key"], NAMES))}
     with initialized(with_settings(Path("refounded")), "--from", "cluster.backup", *RESTORE_OPTIONS) as (url, _):
-        expected["refounded"] = asyncio.run(contents(url, keys))
+        expected["restored"] = expected["refounded"] = asyncio.run(contents(url, keys))
 
-    command("node", "form", "--nodes", ",".join(f"127.0.0.1:{port}" for port in PORTS[:3]), "--out", "formed")
+    offline.form("--nodes", ",".join(f"127.0.0.1:{port}" for port in PORTS[:3]), "--out", "formed")
     with closing(RealDisk(Path("formed/node-1"))) as disk:
         note_late_start(disk, time.time() + 2 * LATE_AFTER_S)
 
