@@ -19,6 +19,7 @@ from holdfast.core.agent.hold import AgentHold
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import grant_refusal, refusal, renewal_refusal
+from holdfast.core.spared import Closer
 from holdfast.errors import HoldfastError, InvalidArgument, NotHeld, after_a_change
 from holdfast_common.protocol.frames import Kind, Options, Reason, Status
 from holdfast_common.protocol.names import check_name
@@ -103,8 +104,8 @@ async def _request_on_held_lock(
     return detail
 
 
-async def end_session(transport: Transport, session_id: str, reason: str, now: bool) -> None:
-    """End a session in every shard group."""
+async def end_session(transport: Transport, session_id: str, reason: str, now: bool, callers: Sequence[object]) -> None:
+    """End a session in every shard group. ``callers`` are the owners of a :class:`Closer`."""
     try:
         id_bytes = bytes.fromhex(session_id)
     except ValueError:
@@ -112,6 +113,8 @@ async def end_session(transport: Transport, session_id: str, reason: str, now: b
     if len(id_bytes) != 16:
         raise InvalidArgument(f"session_id must be 32 hexadecimal digits, got {session_id!r}")
     own_session = transport.core.sessions.get(id_bytes)
+    if own_session is not None and not now and own_session.is_in_use(Closer(callers, ends_own_blocks=True)):
+        own_session = None  # End it as another client would, so that its locks stay held until the work has ended.
     options = Options(session=id_bytes, reason=reason_of(reason), now=bool(now) or own_session is not None)
     _check_allowed(transport, Kind.END, "", options)
     leases = own_session.revoke(reason) if own_session is not None else []

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Never, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Self, Unpack, overload
 
 from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import lock_options, new_lock, semaphore_options
 from holdfast._client.lock import Lock, Semaphore
+from holdfast._client.ownership import calling_tasks, mark_as_coroutine_function
 from holdfast._client.signals import Signal
 from holdfast._transport.confinement import held_elsewhere_error
 from holdfast._util.arguments import Release, Seconds
@@ -20,6 +21,7 @@ from holdfast._util.fork import after_fork_in_child, notice_fork
 from holdfast._util.local_object import LocalObject
 from holdfast._util.mistakes import NEEDS_ASYNC_WITH, hide_unknown, keyword_error
 from holdfast.core.session import SessionCore
+from holdfast.core.spared import Closer
 from holdfast.errors import OutcomeUnknown, Rejected
 from holdfast_common.protocol.frames import Reason
 
@@ -221,18 +223,26 @@ class Session(LocalObject):
         options = semaphore_options(capacity, permits, metadata, lock_delay)
         return new_lock(Semaphore, self._transport, name, 0, wait, options, self._core, True, release, max_duration)
 
-    async def end(self) -> None:
-        """Release all locks of the session, even if another process has ended it. It cannot be used afterwards.
+    @mark_as_coroutine_function
+    def end(self) -> Coroutine[Any, Any, None]:
+        """Release the locks of the session, even if another process has ended it. It cannot be used afterwards.
+
+        A lock that another running task has acquired or entered, or that was handed over, is lost instead. It passes
+        on when its holder releases it or its lease ends.
 
         Raises:
             OutcomeUnknown: If a shard group did not respond in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
+        # Like ``Client.close``, this must see its caller before gather or shield move it to another task.
+        return self._end(Closer(calling_tasks(), ends_own_blocks=True))
+
+    async def _end(self, closer: Closer) -> None:
         self._follow_restart()
         if not self._transport.core.closed:
             self._transport.check_caller()
         waiter = self._transport.waiter()
-        self._core.end(waiter)
+        self._core.end(waiter, closer)
         await waiter
 
     __enter__ = NEEDS_ASYNC_WITH

@@ -36,6 +36,7 @@ from holdfast.core.agent.hold import AgentHold
 from holdfast.core.agent.pool import Connection, Step
 from holdfast.core.call import Answer, NullWaiter
 from holdfast.core.client import LOOK_MS
+from holdfast.core.spared import Closer
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.agent import Lost
 from holdfast_common.protocol.frames import Kind, Options
@@ -274,11 +275,12 @@ class BlockingAgentTransport(ThreadedCallbacks):
     async def ready(self, limit_s: float) -> None:
         """Return immediately, because each request connects to the agent by itself."""
 
-    async def release_at_exit(self) -> None:
+    async def release_at_exit(self, closer: Closer | None) -> None:
+        """Spare nothing, because the agent releases the renewed locks only when this process has ended."""
         await self.core.hand_over_at_exit()
 
-    async def close(self) -> None:
-        await self.core.close()
+    async def close(self, closer: Closer | None = None) -> None:
+        await self.core.close(closer)
 
     def end(self) -> None:
         self.core.end()

@@ -8,9 +8,10 @@ from types import TracebackType
 from typing import Self
 
 from holdfast._client.nesting import Nesting
-from holdfast._client.ownership import CallPath, NestedAcquire, ReentrantGrant, ThreadNesting
+from holdfast._client.ownership import NestedAcquire, ReentrantGrant, ThreadNesting
 from holdfast._util.blocks import detect_skipped_exit, watch_block
 from holdfast._util.fork import notice_fork
+from holdfast._util.place import Place
 from holdfast.errors import HoldfastError, NotHeld
 
 from .lock import Lock
@@ -25,11 +26,11 @@ class ReentrantLock(Nesting, Lock):
         super()._set_up(template, client)
         self._bind(template._process)
 
-    def _acquire(self, wait_ms: int | None, path: CallPath | None) -> Self:
-        self._acquire_or_nest(NestedAcquire(self._callbacks), wait_ms, path)
+    def _acquire(self, wait_ms: int | None, place: Place | None) -> Self:
+        self._acquire_or_nest(NestedAcquire(self._callbacks), wait_ms, place)
         return self
 
-    def _acquire_or_nest(self, acquire: NestedAcquire, wait_ms: int | None, path: CallPath | None) -> None:
+    def _acquire_or_nest(self, acquire: NestedAcquire, wait_ms: int | None, place: Place | None) -> None:
         """Add the acquire to the calling thread's grant, or request the lock if the thread does not hold it."""
         owner, lock = self._acquires.current_owner(), None
         try:
@@ -44,7 +45,7 @@ class ReentrantLock(Nesting, Lock):
                 with self._ownership.mutex:
                     lock = self._new_lock()
                 lock._grant.in_block = acquire.is_block
-                self._record_grant(acquire, lock._acquire(wait_ms, path), owner)
+                self._record_grant(acquire, lock._acquire(wait_ms, place), owner)
             else:
                 self._ownership.give_to_caller(grant.record)
                 grant.record.in_block = grant.has_block
@@ -104,7 +105,7 @@ class ReentrantLock(Nesting, Lock):
         self._acquires.identify_block(acquire)
         if acquire.statement is not None:
             acquire.statement.clean_up = partial(self._end_statement, acquire)
-        self._acquire_or_nest(acquire, None, None)
+        self._acquire_or_nest(acquire, None, self._ownership.identify_call())
         return self
 
     def _end_statement(self, acquire: NestedAcquire) -> None:

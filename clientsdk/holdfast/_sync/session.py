@@ -22,6 +22,7 @@ from holdfast._util.interruptible import InterruptibleEvent
 from holdfast._util.local_object import LocalObject
 from holdfast._util.mistakes import NEEDS_PLAIN_WITH, hide_unknown, keyword_error
 from holdfast.core.session import SessionCore
+from holdfast.core.spared import Closer
 from holdfast.errors import OutcomeUnknown, Rejected
 
 from .lock import Lock
@@ -198,7 +199,10 @@ class Session(LocalObject):
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:
-        """Release all locks of the session, even if another process has ended it. It cannot be used afterwards.
+        """Release the locks of the session, even if another process has ended it. It cannot be used afterwards.
+
+        A lock that another running thread has acquired or entered, or that was handed over, is lost instead. It passes
+        on when its holder releases it or its lease ends.
 
         Raises:
             OutcomeUnknown: If a shard group did not respond in time. The release continues in the background.
@@ -206,7 +210,7 @@ class Session(LocalObject):
         """
         try:
             session = self.wrapped
-            self._transport.run(session.end())
+            self._transport.run(session._end(_calling_thread()))
         except BaseException:
             self._end_in_background()
             raise
@@ -216,7 +220,7 @@ class Session(LocalObject):
         if (
             self._transport is self._process.transport
         ):  # else its locks have ended with their transport, or are a parent's
-            self._transport.call_in_background(partial(self._session.core.end, None))
+            self._transport.call_in_background(partial(self._session.core.end, None, _calling_thread()))
 
     __aenter__ = NEEDS_PLAIN_WITH
 
@@ -231,3 +235,7 @@ class Session(LocalObject):
         with contextlib.suppress(OutcomeUnknown, Rejected):
             self.end()
         self._block = None
+
+
+def _calling_thread() -> Closer:
+    return Closer([threading.current_thread()], ends_own_blocks=True)

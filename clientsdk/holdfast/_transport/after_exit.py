@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import threading
 import weakref
 from typing import Final
 
@@ -20,7 +21,9 @@ import msgspec
 from holdfast._transport.base import CLOSE_TIMEOUT_S, Transport
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dialer import DIAL_ERRORS
+from holdfast._util.working_threads import working_threads
 from holdfast.core.lease import GroupClient
+from holdfast.core.spared import Closer
 from holdfast_common.protocol.batches import build_batch
 from holdfast_common.protocol.frames import Kind, encode
 from holdfast_common.protocol.limits import OPERATIONS_PER_BATCH_MAX
@@ -42,6 +45,11 @@ It then keeps the connection open for ``DEADLINE_MS``. It runs in the background
 
 _prepared: Final[weakref.WeakSet[Transport]] = weakref.WeakSet()
 """The transports whose release is arranged (lock-free). A second release would have no effect."""
+
+
+def closer_at_exit() -> Closer | None:
+    """Return the exiting thread, or None if no other thread can work during the exit handlers."""
+    return Closer([threading.current_thread()]) if working_threads([threading.get_ident()]) else None
 
 
 def release_after_exit(transport: Transport, *, only_renewed: bool) -> None:
@@ -71,6 +79,7 @@ def _end_lease_requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
         for lease in list(group.leases.values())
         if lease.needs_renewal or not (only_renewed or lease.is_passed_on)
     ]
+    leases += [lease.number for lease in list(group.runtime.spared_leases) if lease.group is group]
     watermark, requests = group.writes.next_seq + SEQ_GAP, []
     for start in range(0, len(leases), OPERATIONS_PER_BATCH_MAX):
         part = leases[start : start + OPERATIONS_PER_BATCH_MAX]

@@ -7,15 +7,21 @@ test in ``tests/sdk/test_introspection.py`` that fails if Python or a library ch
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import sys
 import threading
 from opcode import opmap
+from pathlib import Path
 from types import FrameType
 from typing import Any, Final
+
+from .place import Place
 
 get_frame: Final = sys._getframe
 thread_frames: Final = sys._current_frames
 
+_WRAPPER_FILES: Final = (f"{Path(__file__).parents[1]}{os.sep}", contextlib.ExitStack.close.__code__.co_filename)
 _WITH_OPCODES: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
 """The opcodes with which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
 
@@ -51,6 +57,13 @@ def program_stack_level() -> int:
     while frame.f_back is not None and package_of(frame) == "holdfast":
         level, frame = level + 1, frame.f_back
     return level
+
+
+def program_place(frame: FrameType) -> Place:
+    """Return the place of the program's call that has led to ``frame``, through the SDK or an ``ExitStack``."""
+    while frame.f_code.co_filename.startswith(_WRAPPER_FILES) and frame.f_back is not None:
+        frame = frame.f_back
+    return frame.f_code, frame.f_lasti
 
 
 def is_raw_thread(frame: FrameType) -> bool:

@@ -80,6 +80,8 @@ class BackendHold(Protocol):
     """Whether the program has read the LockID of a plain lock, or the token of one with ``renew=False``."""
     trace: TraceContext | None
     """The trace context that is sent with acquires and releases while it is set."""
+    lost_listener: Listener | None
+    """A weak proxy of the listener of a lost lock, which knows whether the program still works under it."""
 
     @property
     def core(self) -> Backend: ...

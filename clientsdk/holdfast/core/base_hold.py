@@ -103,7 +103,9 @@ class BaseHold(AbstractHold):
         "is_id_exposed",
         "lease",
         "loss",
+        "lost_listener",
         "name",
+        "on_release",
         "options",
         "outcome",
         "reason",
@@ -155,6 +157,10 @@ class BaseHold(AbstractHold):
         An unused lock object therefore forms no reference cycle with its hold, and is freed without the garbage
         collector.
         """
+        self.lost_listener: Listener | None = None
+        """A weak proxy that a lock object's listener leaves here when the lock is lost."""
+        self.on_release: Callable[[], None] | None = None
+        """The callback for the release of a spared lock."""
         self._waiter: Waiter | None = None
         self._releasing_lease: LockLease | None = None
         """The lease under which the lock was held. It is set only while the lock is being released."""
@@ -276,6 +282,16 @@ class BaseHold(AbstractHold):
             self._is_released = True
             self.release_grant()
 
+    def release_in_group(self, on_response: Callable[[], None] | None) -> None:
+        """Release a session's held or lost lock without changing its state, because the lease cannot end yet."""
+        self._is_released = True
+        self.group.release_grant(self.name, self.token, self.loss, on_response)
+
+    @property
+    def is_unreleased(self) -> bool:
+        """Whether the lock is held or lost, and no release has been sent."""
+        return self.state is HELD or (self.state is LOST and not self._is_released)
+
     def disown(self) -> None:
         """Stop managing the lock without releasing it. The caller that has the token now renews and releases it."""
         assert self.state is HELD, "cannot hand over a lock that is not held"
@@ -338,6 +354,9 @@ class BaseHold(AbstractHold):
             if not self._is_released:
                 self.release_grant()
             self._is_released = False
+            on_release, self.on_release = self.on_release, None
+            if on_release is not None:
+                on_release()
             complete(waiter)
             return
         assert self.state is HELD

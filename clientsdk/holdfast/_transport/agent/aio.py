@@ -25,6 +25,7 @@ from holdfast.core.client import LOOK_MS
 from holdfast.core.expiry import expiry_text
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.runtime import BUCKET_MS, Waiter, complete, fail
+from holdfast.core.spared import Closer
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.agent import AgentMsg, Lost, Release
 from holdfast_common.protocol.frames import encode
@@ -153,11 +154,11 @@ class AsyncAgentTransport:
     def valid_holds(self, name: str, token: int) -> list[AgentHold]:
         return [hold for hold in self.core.holds_of(name, token) if hold.until_ms > boottime_ms()]
 
-    def close(self) -> Awaitable[object]:
+    def close(self, closer: Closer | None) -> Awaitable[object]:
         """Start releasing all locks, and return what to await for the responses."""
         core = self.core
-        futures = [self._start_as_future(core.close())]
-        releasable = [(key, hold) for key, hold in core.held.items() if not hold.outlives_loss]
+        futures = [self._start_as_future(core.close(closer))]
+        releasable = [(key, hold) for key, hold in core.held.items() if not (hold.outlives_loss or hold in core.spared)]
         for key, hold in releasable[1:]:  # The core releases one lock after another, which may take too long.
             release = core.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), core.timeout_ms, hold)
             futures.append(self._start_as_future(release))
@@ -315,14 +316,18 @@ class TransportWithAgent(AsyncTransport):
         if self.agent.core.has_clock_jumped:
             self.agent.advance()
 
-    async def _release_all(self) -> None:
+    async def _release_all(self, closer: Closer | None) -> None:
         if not self.agent.core.watches_losses:  # The agent has never been used.
             self.agent.end()
-            await super()._release_all()
+            await super()._release_all(closer)
             return
-        released = self.agent.close()
-        await super()._release_all()
+        released = self.agent.close(closer)
+        await super()._release_all(closer)
         await released
+
+    @property
+    def _has_spared_locks(self) -> bool:
+        return super()._has_spared_locks or bool(self.agent.core.spared)
 
     def _end_core(self) -> None:
         super()._end_core()

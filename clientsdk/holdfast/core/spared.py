@@ -1,0 +1,69 @@
+"""Spares the locks under which the program still works when it closes its client or ends a session.
+
+Releasing such a lock would give it a second holder. As after a break, its holder is notified of a loss instead, and
+the lock passes on when the holder releases it or the lease ends. The lease is not renewed meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from .base_hold import BaseHold
+    from .lease import Lease
+
+
+class Closer(NamedTuple):
+    """The caller that closes a client or ends a session, and so gives up its own locks.
+
+    Functions that take None in its place spare nothing.
+    """
+
+    owners: Sequence[object]
+    """The calling thread, or the calling task and those for which ``wait_for`` runs it."""
+    ends_own_blocks: bool = False
+    """Whether the caller also gives up the locks of its own running blocks."""
+
+
+def is_in_use(hold: Any, closer: Closer | None) -> bool:
+    """Return whether the program may go on working under a held or lost lock. Only lock objects' listeners know."""
+    try:
+        check = getattr(hold.listener or hold.lost_listener, "is_in_use", None)
+    except ReferenceError:  # The program has dropped the lost lock's object.
+        return False
+    return closer is not None and check is not None and bool(check(closer))
+
+
+class SparedLease:
+    """A lease that the client has given up, but ends in its group only when the last of ``holds`` is released."""
+
+    def __init__(self, lease: Lease, holds: Sequence[BaseHold]) -> None:
+        self.group, self.number = lease.group, lease.number
+        self._client_number = self.group.writes.client
+        self._unreleased = len(holds)
+        self._until_ms = self.group.runtime.clock() + lease.ttl_ms
+        for hold in holds:
+            hold.on_release = self._on_release
+        self.group.runtime.spared_leases[self] = None
+        self._forget_when_expired()
+
+    def _on_release(self) -> None:
+        self._unreleased -= 1
+        if not self._unreleased:
+            self.end()
+
+    def end(self) -> None:
+        spared = self.group.runtime.spared_leases
+        # After a new registration, the number names another lease.
+        if self in spared and self._client_number == self.group.writes.client:
+            self.group.end_lease(self.number)
+        spared.pop(self, None)
+
+    def _forget_when_expired(self) -> None:
+        runtime = self.group.runtime
+        # A closing client runs its timers early.
+        if (left_ms := self._until_ms - runtime.clock()) > 0 and not runtime.closed:
+            runtime.after(left_ms, self._forget_when_expired)
+        else:
+            runtime.spared_leases.pop(self, None)
