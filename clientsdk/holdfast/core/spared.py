@@ -7,11 +7,7 @@ the lock passes on when the holder releases it or the lease ends. The lease is n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-if TYPE_CHECKING:
-    from .base_hold import BaseHold
-    from .lease import Lease
+from typing import Any, NamedTuple
 
 
 class Closer(NamedTuple):
@@ -38,7 +34,8 @@ def is_in_use(hold: Any, closer: Closer | None) -> bool:
 class SparedLease:
     """A lease that the client has given up, but ends in its group only when the last of ``holds`` is released."""
 
-    def __init__(self, lease: Lease, holds: Sequence[BaseHold]) -> None:
+    def __init__(self, lease: Any, holds: Sequence[Any]) -> None:
+        """Take a ``Lease`` and its ``BaseHold`` objects, whose modules import this one."""
         self.group, self.number = lease.group, lease.number
         self._client_number = self.group.writes.client
         self._unreleased = len(holds)
