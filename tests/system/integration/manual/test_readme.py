@@ -50,6 +50,7 @@ SAID = [
     r"token \d+ remaining 30\nheld True \S+\ntried True\n",
     r"lost STOLEN maintenance\n",
     r"token \d+\n",
+    r"stopped\n",
     r"shipping 7 with token \d+\n",
     r"\{'token': \d+\}\n",
     r"\{'token': \d+\}\n",
