@@ -20,6 +20,8 @@ from holdfast_shard.formation import new_formation
 from holdfast_shard.machine import LockMachine, MetaMachine
 from tests.shard.machine.driver import Cluster
 from tests.shard.machine.key_driver import create
+from tests.support.ports import free_addresses
+from tests.system.integration.running import Deployment
 
 RESTORE = ["init", "--from", "backup", "--nodes", "127.0.0.1:7001", "--join-token-file", "token", "--out", "out"]
 
@@ -68,6 +70,29 @@ def test_invalid_options_are_refused_before_anything_is_written(
     assert run_program([*RESTORE, *arguments]) == code
     assert message in capfd.readouterr().err
     assert not Path("out").exists()
+
+
+@pytest.mark.suite("test-integration")
+def test_restore_at_other_addresses_asks_first_and_lists_the_keys_without_ttl(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (address,), servers = free_addresses(1), Deployment()
+    command = [*RESTORE, "--nodes", address, "--replicas", "1", "--closed-for", "1m"]
+    joining = ["--join", address, "--join-token-file", "token", "--cluster", "prod"]
+    servers.start("node", "node", "run", "--data", "node", "--listen", address, *joining)
+    try:
+        assert run_program(command) == 64
+        assert "confirm with --yes" in capfd.readouterr().err
+        monkeypatch.setattr("sys.stdin", Terminal("n\ny\n"))
+        assert run_program(command) != 0
+        assert not Path("out").exists()
+        capfd.readouterr()
+        assert run_program(command) == 0
+    finally:
+        servers.stop()
+    output = capfd.readouterr()
+    assert "API keys that were revoked" in output.err
+    assert json.loads(output.out)["keys_without_ttl"] == [{"tenant": "default", "name": "forever"}]
 
 
 def test_truncated_backup_is_refused_before_anything_is_written(capfd: pytest.CaptureFixture[str]) -> None:
