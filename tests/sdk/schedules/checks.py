@@ -43,6 +43,8 @@ class Threat:
 
     position: float = inf
     token: float = inf
+    spares_work: bool = False
+    """Whether the lock must stay closed to other callers until its holder has finished."""
 
 
 def _caller_name() -> str:
@@ -72,6 +74,8 @@ class Record:
         self.threats: list[Threat] = []
         self.kept_errors: list[BaseException] = []
         self.was_disconnected = False
+        self.shutdown = ""
+        """The event that has begun to close the client or to end the session."""
         self.delay_s = 0.0
         """The time that hold-ups and outages may have added to a call."""
         self.on_note = lambda: None
@@ -114,8 +118,8 @@ class Record:
         self.users.clear()
         self.on_note = lambda: None
 
-    def threaten(self) -> Threat:
-        self.threats.append(threat := Threat())
+    def threaten(self, *, spares_work: bool = False) -> Threat:
+        self.threats.append(threat := Threat(spares_work=spares_work))
         return threat
 
     def on_lost(self, reason: holdfast.Reason) -> None:
@@ -158,17 +162,44 @@ class Call:
     def __init__(self, record: Record, step: Step, name: str, wait_s: float | None) -> None:
         self.record, self.step, self.name, self.wait_s = record, step, name, wait_s
         self.tokens: dict[str, int] = {}
-        self.is_interrupted = self.was_granted = self.has_left = self.has_failed = False
+        self.is_interrupted = self.was_granted = self.has_left = self.has_failed = self.has_ended = False
         self._plan, self._stage = record.plan, record.stage
         self._must_report_loss = False
         self._started_s = record.stage.now_s()
         record.note(f"begins {step}")
         record.counts[f"form {step.form}"] += 1
         self._position = record.position
+        self.passed_token = 0
+        """The token that a helper thread has read. A shared object gives it only to the thread that has acquired it."""
+        self.is_spared = True
+        """Whether a shutdown can see that the call works under its grant."""
+        self.requested_by: float = inf
+        """A position in the trace that is not before the request of the call's grant."""
+        self.failed_from = record.position
+        """A position in the trace that is not after the failure of the call's acquire."""
+
+    def restart_wait(self) -> None:
+        """Start the deadline of the call's next acquire."""
+        self._started_s = self._stage.now_s()
 
     def may_lose(self, token: int = 0) -> bool:
         token = token or self.tokens.get(self.name, 0)
         return any(self._position <= each.position and token <= each.token for each in self.record.threats)
+
+    def may_be_replaced(self) -> bool:
+        """Return whether the service may end the grant while the call works under it."""
+        token = self.tokens.get(self.name, 0)
+        threats = [each for each in self.record.threats if not (each.spares_work and self.is_spared)]
+        return any(self._position <= each.position and token <= each.token for each in threats)
+
+    def expect_loss(self) -> None:
+        self._must_report_loss = True
+
+    def note_replaced(self, evidence: str) -> None:
+        """Require a cause and a report for a grant that the service has ended during its body."""
+        self._must_report_loss = True
+        if not self.may_be_replaced():
+            self.record.fault(evidence, self.tokens)
 
     def note_grant_gone(self, evidence: str) -> None:
         """Require a cause and a report for a grant that has ended during its body."""
@@ -181,6 +212,7 @@ class Call:
         record, kind = self.record, self._plan.kind
         self._check_deadline()
         self.was_granted = True
+        self.requested_by = min(self.requested_by, record.position)
         self.tokens = self._tokens_of(lock)
         record.inside.append(self)
         inside = record.inside.copy()
@@ -193,8 +225,8 @@ class Call:
             holders = sorted((call for call in inside if name in call.tokens), key=lambda call: call.tokens[name])
             if kind.capacity == 1:
                 for earlier in holders[:-1]:
-                    earlier.note_grant_gone("overlap")
-            elif sum(not call.may_lose() for call in holders) > kind.capacity:
+                    earlier.note_replaced("overlap")
+            elif sum(not call.may_be_replaced() for call in holders) > kind.capacity:
                 record.fault("overlap")
 
     def check_grant(self, lock) -> None:
@@ -231,6 +263,8 @@ class Call:
         self.record.note("leaves")
 
     def _tokens_of(self, lock) -> dict[str, int]:
+        if self.passed_token:
+            return {self.name: self.passed_token}
         try:
             return dict(lock.tokens) if self._plan.kind_name == "set" else {lock.name: lock.token}
         except holdfast.LockLost:
@@ -255,9 +289,10 @@ class Call:
             self.has_failed = not self.was_granted and isinstance(error, ACQUIRE_FAILURES)
         else:
             record.note("ends")
-            may_miss_loss = self._plan.kind_name == "lazy" or record.was_disconnected
+            may_miss_loss = self._plan.kind_name == "lazy" or record.was_disconnected or self.step.form == "drop"
             if is_last_part and self._must_report_loss and not may_miss_loss:
                 record.fault("a loss was not reported", self.tokens)
+        self.has_ended |= is_last_part
         self._check_deadline()
         if "collects" in self.step.habits:
             record.collect_garbage()
@@ -277,6 +312,8 @@ class Call:
                 return is_timed
             case holdfast.LockLost():
                 return self.may_lose(error.token if error.name == self.name else 0)
+            case holdfast.ClientClosed():
+                return self.record.shutdown == "close"
             case holdfast.SessionLost():
                 return kind.has_session and self.may_lose()
             case holdfast.AlreadyHeld():

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from .kinds import KINDS
 
-LOSSES = ("steal", "steal-now", "break", "break-own", "expire", "outage", "max_duration", "no-renewal")
+SHUTDOWNS = ("close", "end-session")
+"""The events that notify holders of a loss, but must not pass a lock on while its holder works."""
+LOSSES = ("steal", "steal-now", "break", "break-own", "expire", "outage", "max_duration", "no-renewal", *SHUTDOWNS)
 """The events that can take a grant from its holder."""
 SHAPES = ((1, 2), (2, 2), (3, 1), (1, 1, 1), (2, 1, 1), (2, 1, 1), (1, 2, 2), (2, 2, 2), (1, 1, 1, 1), (3, 2, 1, 1))
 """The numbers of steps of a program's callers."""
@@ -17,7 +19,7 @@ PACES = (((0,), (0, 0, 1)), ((0, 0, 0, 1, 2), (0, 1, 1, 2, 4)), ((0, 1, 2), (2, 
 BLOCK_FORMS = ("block", "decorator", "name_function", "stack", "early_release")
 DETACHED_FORMS = ("hand_over", "release_elsewhere", "end_elsewhere")
 """The forms in which a helper thread or task finishes the call."""
-OWN_OBJECT_FORMS = ("name_function", "attempt")
+OWN_OBJECT_FORMS = ("name_function", "attempt", "drop")
 """The forms that acquire through a new lock object."""
 
 
@@ -56,6 +58,7 @@ class Plan:
         rng = self._rng = Random(seed)
         self._helper_rng = Random(f"helpers {seed}")
         self._mistake_rng = Random(f"mistakes {seed}")
+        self._owner_rng = Random(f"owners {seed}")
         self.seed, self.has_tasks, self._without = seed, has_tasks, without
         self.kind_name = rng.choice(self._allowed([*KINDS, *["exclusive"] * 3, "reentrant", "claim"]))
         self.kind = KINDS[self.kind_name]
@@ -69,13 +72,16 @@ class Plan:
         self.wait = rng.choice([0, 1, 2, 3, None, None])
         self.listens = rng.random() < 0.5
         self.collects = rng.random() < 0.15
-        self.events = self._draw_events(is_simulated)
+        self.events = self._draw_events(is_simulated) | self._draw_shutdown()
         # The kit expires a lease before its holder's deadline. No real service does, so that notice must not lag.
         self.lags &= "expire" not in self.events
+        self.lags &= "close" not in self.events  # The kit drops the messages of a client that closes while paused.
         self.has_losses = any(event in LOSSES for event in self.events)
         self._forms = rng.choices(self._allowed(self._possible_forms()), k=rng.randint(1, 3))
         self._interruption_rate = rng.choice([0, 0.3, 0.6] if has_tasks else [0, 0, 0.4])
         self.scripts = [[self._draw_step() for _ in range(steps)] for steps in rng.choice(SHAPES)]
+        if (forms := self._allowed(self._helper_forms())) and self._owner_rng.random() < 0.25:
+            self.scripts = [[self._vary(step, forms) for step in script] for script in self.scripts]
 
     def __str__(self) -> str:
         events = ", ".join(self.events) or "no events"
@@ -96,6 +102,28 @@ class Plan:
             weights["no-renewal"] = 1
         events = self._rng.choices(list(weights), list(weights.values()), k=self._rng.choice([0, 0, 1, 1, 2]))
         return {event: self._draw_moment(12) for event in self._allowed(events)}
+
+    def _draw_shutdown(self) -> dict[str, Moment]:
+        rng = self._owner_rng
+        event = rng.choice(SHUTDOWNS) if self.kind.has_session else "close"
+        if event in self._without or rng.random() >= (0.4 if self.kind.has_session else 0.12):
+            return {}
+        return {event: Moment(rng.randrange(10), rng.choice([0, 0, 0, 1, 2, 3, 4, 6]))}
+
+    def _helper_forms(self) -> list[str]:
+        """Return the possible forms in which a helper acquires the lock and ends."""
+        kind, forms = self.kind, []
+        if kind.has_one_grant and not (self.has_losses or kind.is_recipe or kind.has_levels):
+            forms.append("try_then_wait")
+        if "break-own" in self.events and not (kind.is_recipe or kind.has_session):  # Only a break ends that grant.
+            forms.append("drop")
+        return forms
+
+    def _vary(self, step: Step, forms: list[str]) -> Step:
+        if self._owner_rng.random() < 0.5:
+            return step
+        habits = step.habits - {"late", "leaves-helper", "leaves-job"}
+        return replace(step, form=self._owner_rng.choice(forms), habits=habits, wrapper="", interruption=None)
 
     def _draw_moment(self, notes: int) -> Moment:
         return Moment(self._rng.randrange(notes), self._rng.choice([0, 0, 0, 1, 2, 3, 4, 6]))
@@ -153,6 +181,8 @@ class Plan:
         habits = habits.union(
             self._allowed(each for each, rate in mistakes.items() if self._mistake_rng.random() < rate)
         )
+        if form == "acquire_and_enter" and self._owner_rng.random() < 0.5:
+            habits = habits.union(self._allowed(["enters-anyway"]))
         return Step(
             form=form,
             pause=rng.choice(self._pauses),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
 
@@ -14,7 +14,7 @@ import holdfast
 
 from .checks import BodyError, Call, Record
 from .kinds import sibling_of
-from .plan import OWN_OBJECT_FORMS, Moment, Step
+from .plan import OWN_OBJECT_FORMS, SHUTDOWNS, Moment, Step
 from .stage import Condition, result_of
 
 POLLS_MAX = 50
@@ -28,6 +28,12 @@ class Program(ABC):
         self.record, self.plan, self.stage = record, record.plan, record.stage
         self._helpers: list[tuple[Context, Callable[[], None]]] = []
         """The checks that blocks have left behind. Each later body runs them in a new task or thread."""
+        self._first_failures: dict[int, int] = {}
+        """The position of each caller's first failure since its latest grant."""
+        self._leaving: list[Call] = []
+        """The calls whose grant outlives the thread, job or task that acquires it, on a shared object."""
+        self._stray_callers: list[Call] = []
+        """The failed calls that are trying to use a grant."""
         self.is_running = False
         self.unfinished: list[object] = list(range(len(self.plan.scripts)))
         """The numbers of the scripts, and the calls that helpers have taken over."""
@@ -85,7 +91,13 @@ class Program(ABC):
         return lock
 
     def lock_of(self, caller: int):
-        return self._locks[caller % len(self._locks)] if self._locks else self._create_lock(self.names[caller])
+        """Return the caller's lock object, or None if a shutdown prevents its creation."""
+        try:
+            return self._locks[caller % len(self._locks)] if self._locks else self._create_lock(self.names[caller])
+        except (holdfast.ClientClosed, holdfast.SessionLost):
+            if not self.record.shutdown:
+                raise
+            return None
 
     def try_lock(self, name: str):
         if self.plan.kind.is_plain:
@@ -100,7 +112,7 @@ class Program(ABC):
 
     async def work(self, call: Call, lock) -> None:
         """Do what a body does between entering and leaving."""
-        habits, rival, is_doomed = call.step.habits, self.stage.rival, self._expires
+        habits, rival, is_doomed = call.step.habits, self.stage.rival, self._expires or bool(self.record.shutdown)
         if "leaves-helper" in habits:
             self._helpers.append((copy_context(), partial(call.check_helper, lock)))
         if "leaves-job" in habits:  # A pool passes no context to its jobs.
@@ -123,7 +135,7 @@ class Program(ABC):
         await self.sleep(call.step.work, call.step.turns)
         for name, token in call.tokens.items() if "verifies" in habits else ():
             if not await result_of(rival.check(name, token)):
-                call.note_grant_gone("the service does not know the grant")
+                call.note_replaced("the service does not know the grant")
         call.check_grant(lock)
         if "raises" in habits:
             raise BodyError
@@ -135,10 +147,69 @@ class Program(ABC):
             repr(lock), lock.held, lock.remaining()
             await self.sleep(call.step.timeout, call.step.turns)
 
-    async def check_failed_caller(self, call: Call, lock) -> None:
-        habits = call.step.habits
-        if not call.has_failed or call.step.form in (*OWN_OBJECT_FORMS, "observe"):
+    def grant_for_block(self, lock, result):
+        """Return the object whose block continues under the grant of ``result = lock.acquire()``."""
+        return lock if self.plan.kind.has_levels else result if self.plan.kind.is_recipe else lock.hand_over()
+
+    @contextmanager
+    def expecting_refusal(self, call: Call) -> Iterator[None]:
+        """Check that a block after the caller's own acquire raises at once, unless that grant may be lost."""
+        call.restart_wait()
+        self.record.counts["blocks after an acquire"] += 1
+        try:
+            yield
+        except holdfast.AlreadyHeld as error:
+            if "hand_over()" not in str(error):
+                raise
+        except holdfast.LockTimeout:
+            self.check_second_acquire(call)
+            raise
+
+    def check_second_acquire(self, call: Call) -> None:
+        if not call.may_lose():
+            self.record.fault("a block is not refused after its caller's acquire")
+
+    async def outlive_helper(self, call: Call) -> None:
+        """Check that a grant stays after its object was dropped and its acquirer has ended. Then break it."""
+        try:
+            self.record.collect_garbage()
+            await self.sleep(call.step.work + 1, call.step.turns)
+            for name, token in call.tokens.items():
+                if not (await result_of(self.stage.rival.check(name, token)) or call.may_be_replaced()):
+                    self.record.fault("a dropped lock was released")
+        finally:
+            call.leave()
+        await self._break(call.name, call.tokens.get(call.name, 0))
+
+    async def announce_leaving(self, call: Call) -> None:
+        """Register a call whose acquirer will return, so that no failed caller ends its grant within the rules."""
+        self._leaving.append(call)
+        await self.until(lambda: not self._stray_callers, self.stage.patience_s)
+        call.restart_wait()
+
+    async def check_failed_caller(self, caller: int, call: Call, lock) -> None:
+        """Check that a failed caller can use no grant, unless a helper has requested it since and has returned."""
+        if self.plan.has_jobs or (call.was_granted and call.step.form in ("block", "explicit", "timed")):
+            self._first_failures.pop(caller, None)
+        if call.step.form in (*OWN_OBJECT_FORMS, "observe"):
             return
+        if not call.has_failed:
+            if call.step.form == "try_then_wait":
+                self._first_failures.setdefault(caller, call.failed_from)
+            return
+        failed_from = self._first_failures.setdefault(caller, call.failed_from)
+        self._stray_callers.append(call)
+        try:
+            others = [each for each in self._leaving.copy() if not (each.has_failed or each.has_ended)]
+            if all(each.requested_by < failed_from for each in others):
+                with suppress(*[holdfast.ClientClosed] * ("close" in self.plan.events)):
+                    await self._use_after_failure(call, lock)
+        finally:
+            self._stray_callers.remove(call)
+            self.record.on_note()
+
+    async def _use_after_failure(self, call: Call, lock) -> None:
+        habits = call.step.habits
         if "checks-ownership" in habits and (lock.held or await result_of(lock.owned())):
             self.record.fault("a caller whose acquire has failed owns the lock")
         for method in dict.fromkeys(["release", self.plan.kind.ending, "hand_over"]) if "ends-anyway" in habits else ():
@@ -170,6 +241,10 @@ class Program(ABC):
                 await self._hold_as_rival(lock, ticks)
             case "break":
                 await self._break(name)
+            case "close" | "end-session":
+                await self._shut_down(event)
+                lock = stage.rival.lock(name, ttl=LONG_TTL_S, wait=stage.patience_s / 2)
+                await self._hold_as_rival(await result_of(lock.acquire()), ticks)
             case "expire":
                 record.threaten()
                 record.note(event)
@@ -186,14 +261,30 @@ class Program(ABC):
                 await result_of(stage.heal())
                 record.note("has restored the connection")
 
+    async def _shut_down(self, event: str) -> None:
+        record = self.record
+        record.threaten(spares_work=True)
+        record.shutdown = event
+        record.note(event)
+        record.counts["shutdowns during a body"] += bool(record.inside)
+        await result_of(self.stage.client.close() if event == "close" else self.options["session"].end())
+        for call in record.inside.copy():
+            if call.is_spared:
+                call.expect_loss()
+        record.note("has shut down")
+
+    def _check_overlap_with_rival(self, name: str, token: int) -> None:
+        for call in self.record.inside.copy():
+            if call.tokens.get(name, token) < token or (name in call.tokens and not self.record.threats):
+                call.note_replaced("overlap with another client")
+
     async def _hold_as_rival(self, lock, ticks: int) -> None:
         try:
             name, token = lock.name, lock.token
             self.record.note(f"rival holds {token}")
+            self._check_overlap_with_rival(name, token)
             await self.sleep(ticks)
-            for call in self.record.inside.copy():
-                if call.tokens.get(name, token) < token or (name in call.tokens and not self.record.threats):
-                    call.note_grant_gone("overlap with another client")
+            self._check_overlap_with_rival(name, token)
         finally:
             self.record.note("rival releases")
             await result_of(lock.release())
@@ -234,7 +325,7 @@ class Program(ABC):
         if any(lock.held for lock in self._locks):
             self.record.fault("held is true after the last release")
         self._check_records()
-        if session := self.options.get("session"):
+        if (session := self.options.get("session")) and self.plan.events.keys().isdisjoint(SHUTDOWNS):
             self.record.threaten()
             with suppress(holdfast.SessionLost):
                 await result_of(session.end())

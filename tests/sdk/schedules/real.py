@@ -61,7 +61,10 @@ class _Real:
         self._started_s, self.prefix = time.monotonic(), f"{next(_numbers)}/lock"
 
     async def _end(self, record: Record) -> None:
-        if self._bystander_lost.is_set() or not self._bystander.held:
+        if record.shutdown == "close":
+            with suppress(holdfast.LockLost):  # The client stays connected for as long as this lock is spared.
+                await result_of(self._bystander.release())
+        elif self._bystander_lost.is_set() or not self._bystander.held:
             record.fault("a bystander has lost its lock")
         elif record.was_disconnected:
             await result_of(self._bystander.renew())  # The next program expects a connection.

@@ -98,7 +98,7 @@ class Search:
                 with record.watching_background():
                     stage.run(record)
                     record.end()
-                    if record.faults or number % BATCH == 0:
+                    if record.faults or record.shutdown == "close" or number % BATCH == 0:
                         stage_cleanup.close()
                         stage = None
                         gc.collect()

@@ -16,6 +16,19 @@ from .program import LONG_TTL_S, Program
 from .stage import Condition
 
 
+async def _acquired(call: Call, work: Coroutine):
+    """Await an acquire through the step's asyncio function, and record when it starts and ends."""
+
+    async def run():
+        call.requested_by = call.record.position
+        try:
+            return await work
+        finally:
+            call.failed_from = call.record.position
+
+    return await _wrapped(call, run())
+
+
 async def _wrapped(call: Call, work: Coroutine):
     """Await an explicit call through the step's asyncio function."""
     match call.step.wrapper:
@@ -119,10 +132,12 @@ class TaskProgram(Program):
                 await self.until(work.done, 2 * self.stage.patience_s)
             await work
         self._finish(caller)
-        await self._is_over.wait()  # The end of a task would release what it has left held.
+        await self._is_over.wait()  # A failed caller may use the grants of a task that has ended.
 
     async def _run_step(self, caller: int, step: Step) -> None:
-        lock, call, task = self.lock_of(caller), self.begin(caller, step), asyncio.current_task()
+        if (lock := self.lock_of(caller)) is None:
+            return
+        call, task = self.begin(caller, step), asyncio.current_task()
         limit = asyncio.timeout(None)
 
         async def interrupt() -> None:
@@ -149,7 +164,7 @@ class TaskProgram(Program):
             task.uncancel()
         if task.cancelling():
             self.record.fault("a task still counts as cancelled")
-        await self.check_failed_caller(call, lock)
+        await self.check_failed_caller(caller, call, lock)
 
     async def _body(self, call: Call, lock) -> None:
         call.enter(lock)
@@ -197,7 +212,7 @@ class TaskProgram(Program):
             await self._body(call, await stack.enter_async_context(lock))
 
     async def explicit(self, call: Call, lock) -> None:
-        grant = await _wrapped(call, lock.acquire())
+        grant = await _acquired(call, lock.acquire())
         try:
             await self._body(call, lock)
         finally:
@@ -205,7 +220,7 @@ class TaskProgram(Program):
             await _wrapped(call, (grant if self.plan.kind.is_recipe and call.step.wrapper else lock).release())
 
     async def timed(self, call: Call, lock) -> None:
-        call.has_failed = not await _wrapped(call, lock.acquire(timeout=call.wait_s))
+        call.has_failed = not await _acquired(call, lock.acquire(timeout=call.wait_s))
         if not call.has_failed:
             try:
                 await self._body(call, lock)
@@ -213,12 +228,49 @@ class TaskProgram(Program):
                 await lock.release()
 
     async def acquire_and_enter(self, call: Call, lock) -> None:
-        await _wrapped(call, lock.acquire())
+        result = await _acquired(call, lock.acquire())
+        if "enters-anyway" in call.step.habits and not (self.plan.kind.has_levels or self.plan.kind.is_recipe):
+            with self.expecting_refusal(call):
+                async with lock:
+                    self.check_second_acquire(call)
+                    await self._body(call, lock)
+                    return
         try:
-            await self.block(call, lock)
+            grant = self.grant_for_block(lock, result)
+        except holdfast.LockLost:
+            await lock.release()
+            raise
+        try:
+            await self.block(call, grant)
         finally:
             if self.plan.kind.has_levels:
                 await lock.release()
+
+    async def try_then_wait(self, call: Call, lock) -> None:
+        async def wait() -> None:
+            await lock.acquire()
+
+        await self.announce_leaving(call)
+        if not await lock.acquire(timeout=0):
+            self.record.counts["waits in a helper"] += 1
+            call.restart_wait()
+            await asyncio.create_task(wait(), name="waiter")
+        try:
+            await self._body(call, lock)
+        finally:
+            await lock.release()
+
+    async def drop(self, call: Call, lock) -> None:
+        async def start() -> None:
+            call.enter(await self.create(call.name).acquire())
+
+        call.is_spared = False
+        # The SDK would count a task that awaits the starter directly as the owner.
+        starter = asyncio.create_task(start(), name="starter")
+        starter.add_done_callback(lambda _: self._wake_waiters())
+        await self.until(starter.done, 2 * self.stage.patience_s)
+        await starter
+        await self.outlive_helper(call)
 
     async def attempt(self, call: Call, lock) -> None:
         if (grant := await _wrapped(call, self.try_lock(call.name))) is not None:
@@ -233,25 +285,33 @@ class TaskProgram(Program):
     async def observe(self, call: Call, lock) -> None:
         await self.look_at(call, lock)
 
-    async def hand_over(self, call: Call, lock) -> None:
-        await _wrapped(call, lock.acquire())
+    async def hand_over(self, call: Call, lock, rest: Callable[..., Awaitable] | None = None) -> None:
+        await _acquired(call, lock.acquire())
         try:
             grant = lock.hand_over()
         except holdfast.LockLost:
             await lock.release()
             raise
-        await self._detach(call, self.block, grant)
+        await self._detach(call, rest or self.block, grant)
 
     async def release_elsewhere(self, call: Call, lock) -> None:
         async def release(call: Call, lock) -> None:
             call.leave()
             await _wrapped(call, lock.release())
 
-        await _wrapped(call, lock.acquire())
+        if self.plan.has_jobs:
+            await self.announce_leaving(call)
+        await _acquired(call, lock.acquire())
         call.enter(lock)
         await self._detach(call, release, lock)
 
     async def end_elsewhere(self, call: Call, lock) -> None:
-        """Leave the grant to the only task that this one starts before it ends."""
-        await _wrapped(call, lock.acquire())
-        await self._detach(call, self.block, lock)
+        """Pass the grant to a task that releases it without a block, after this one has ended."""
+
+        async def finish(call: Call, grant) -> None:
+            try:
+                await self._body(call, grant)
+            finally:
+                await grant.release()
+
+        await self.hand_over(call, lock, finish)

@@ -8,7 +8,7 @@ import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from contextvars import Context
 from types import FrameType
 
@@ -84,12 +84,14 @@ class ThreadProgram(Program):
             else:
                 self._run_step(caller, step)
         self.unfinished.remove(caller)
-        self.is_over.wait()  # The end of a thread would release what it has left held.
+        self.is_over.wait()  # A failed caller may use the grants of a thread that has ended.
         if pool:
             pool.shutdown()
 
     def _run_step(self, caller: int, step: Step) -> None:
-        lock, call = self.lock_of(caller), self.begin(caller, step)
+        if (lock := self.lock_of(caller)) is None:
+            return
+        call = self.begin(caller, step)
         with call.checked(is_last_part=step.form not in DETACHED_FORMS):
             try:
                 if "late" not in step.habits:
@@ -97,7 +99,7 @@ class ThreadProgram(Program):
                 getattr(self, step.form)(call, lock)
             finally:
                 self._interruptible.pop(threading.get_ident(), None)
-        run_blocking(self.check_failed_caller(call, lock))
+        run_blocking(self.check_failed_caller(caller, call, lock))
 
     def _body(self, call: Call, lock) -> None:
         self._interruptible.pop(threading.get_ident(), None)
@@ -156,7 +158,8 @@ class ThreadProgram(Program):
             call.is_interrupted = True
             raise Interrupt
         name = f"{call.name}-handler"
-        with self.stage.client.lock(name, ttl=LONG_TTL_S, shared=True):
+        errors = (holdfast.ClientClosed, holdfast.LockLost) if "close" in self.plan.events else ()
+        with suppress(*errors), self.stage.client.lock(name, ttl=LONG_TTL_S, shared=True):
             pass
 
     # The forms of a call.
@@ -192,12 +195,40 @@ class ThreadProgram(Program):
                 lock.release()
 
     def acquire_and_enter(self, call: Call, lock) -> None:
-        lock.acquire()
+        result = lock.acquire()
+        if "enters-anyway" in call.step.habits and not (self.plan.kind.has_levels or self.plan.kind.is_recipe):
+            with self.expecting_refusal(call), lock:
+                self.check_second_acquire(call)
+                self._body(call, lock)
+                return
         try:
-            self.block(call, lock)
+            grant = self.grant_for_block(lock, result)
+        except holdfast.LockLost:
+            lock.release()
+            raise
+        try:
+            self.block(call, grant)
         finally:
             if self.plan.kind.has_levels:
                 lock.release()
+
+    def try_then_wait(self, call: Call, lock) -> None:
+        run_blocking(self.announce_leaving(call))
+        if not lock.acquire(timeout=0):
+            self.record.counts["waits in a helper"] += 1
+            call.restart_wait()
+            with ThreadPoolExecutor(1, "waiter") as pool:
+                call.passed_token = pool.submit(lambda: lock.acquire().token).result()
+        try:
+            self._body(call, lock)
+        finally:
+            lock.release()
+
+    def drop(self, call: Call, lock) -> None:
+        call.is_spared = False
+        with ThreadPoolExecutor(1, "starter") as pool:
+            pool.submit(lambda: call.enter(self.create(call.name).acquire())).result()
+        run_blocking(self.outlive_helper(call))
 
     def attempt(self, call: Call, lock) -> None:
         if (grant := self.try_lock(call.name)) is not None:
@@ -222,6 +253,8 @@ class ThreadProgram(Program):
         self._detach(call, lambda: self.block(call, grant))
 
     def release_elsewhere(self, call: Call, lock) -> None:
+        if self.plan.has_jobs:
+            run_blocking(self.announce_leaving(call))
         lock.acquire()
         self._end_later(call, lock, lock.release)
 
