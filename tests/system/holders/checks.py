@@ -25,8 +25,6 @@ def relied_until(caller: Timeline) -> float:
     polls = caller.all("relies")
     last_poll = max((report.at for report in polls), default=-inf)
     stopped = caller.first("stopped") or caller.first("killed")
-    if caller.first("closed"):
-        return last_poll
     if caller.outcome == "ok":
         return stopped.at
     # A holder that was told of a loss may clean up until the last deadline that it knew.

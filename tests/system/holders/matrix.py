@@ -55,6 +55,14 @@ EXEMPTIONS = (
         "The way has no client object that the program can close.",
     ),
     Exemption(
+        (
+            *("start_up_ends", "block_beside_worker", "try_then_wait", "close_under_worker"),
+            *("session_end_under_worker", "exit_under_worker", "shutdown_under_hung_worker"),
+        ),
+        lambda way: way.id not in ("asyncio", "asyncio_agent", "asyncio_held_by_agent", "threads", "threads_agent"),
+        "These have their own programs, with a plain lock of the SDK. `tests/sdk/schedules` covers the other kinds.",
+    ),
+    Exemption(
         ("close_after_passing_on",),
         lambda way: way.recipe not in ("lock", "reused", "tree"),
         "Only a plain lock or a tree lock is passed to another process with `renew=False`.",

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import holdfast
 
 from .case import LONG_TTL_S, NAME, Case, Rival
-from .checks import check_passes_on
+from .checks import check_loss, check_passes_on
 from .holder import PATIENCE_S, START_S, Holder, NotKept, wait_until
 from .ways import Trait
 
@@ -23,6 +23,10 @@ KEPT_TTL_S = 7
 """The TTL of locks that must outlast an outage."""
 ABANDONED_TTL_S = 10
 """The TTL of locks that must pass on within twice their TTL. It leaves room for the delays of a busy machine."""
+BRIEF_TTL_S = 2
+"""The TTL in scenarios that wait for several leases to end. After a stall, they repeat with a longer one."""
+QUIET_S = 0.5
+"""A time within which a lock that was released too early reaches its next holder."""
 DAY_S = 24 * 3600
 SILENT_ROUTER_S = 30
 """The time within which a waiter must leave a silent router."""
@@ -303,14 +307,104 @@ async def close_after_passing_on(case: Case) -> None:
     await check_passes_on(rival, time.monotonic(), PATIENCE_S)
 
 
+@scenario(8, ttl_s=BRIEF_TTL_S)
+async def start_up_ends(case: Case) -> None:
+    """A start-up thread or task acquires the lock, drops its object and ends. The lock stays for three TTLs."""
+    holder = await case.hold("--variant", "start_up")
+    rival = case.rival()
+    await asyncio.wait([rival.task], timeout=3 * case.ttl_s)
+    if rival.task.done():
+        raise NotKept(f"{holder.label} lost the lock of its start-up code")
+    await holder.finish()
+
+
+@scenario()
+async def block_beside_worker(case: Case) -> None:
+    """A caller has acquired the lock for a worker. Its own block raises, and leaves the worker's grant alone."""
+    holder = await case.hold("--variant", "block_beside_worker")
+    case.rival()
+    result = (await holder.reported("entered")).details[0]
+    assert result == "already-held", f"the block must fail with 'already-held', got {result!r}"
+    assert (await case.holder_at_service()).token == holder.token
+    await holder.finish()
+
+
+@scenario()
+async def try_then_wait(case: Case) -> None:
+    """A caller fails a try, and then waits in a helper. Its own release frees the lock."""
+    rival = await case.rival().granted()
+    async with case.stage.starting:
+        holder = case.start("--variant", "try_then_wait")
+        await holder.reported("tried", START_S)
+    await rival.release()
+    await holder.reported("granted")
+    await holder.finish()
+
+
 @scenario(7)
 async def close(case: Case) -> None:
-    """Another thread or task closes the client during the block."""
+    """Another thread or task closes the client during the block. The lock passes on when the block has cleaned up."""
     holder = await case.hold()
     case.rival()
-    holder.note("closed")
     holder.send(signal.SIGUSR1)
     await case.loses(holder, time.monotonic())
+
+
+async def shut_down(case: Case, how: str, *options: str) -> tuple[Holder, Rival, str]:
+    """Shut a program down while its worker goes on. Return it, a waiting rival, and the outcome that it must report."""
+    holder = await case.hold("--shutdown", how, *options)
+    rival = case.rival()
+    holder.send(signal.SIGUSR1)
+    done = await holder.reported("shut-down")
+    if how == "exit" and case.way.has(Trait.AGENT_GRANTS):
+        return holder, rival, "ok"  # The agent keeps the lock until the process has ended, so nothing is lost.
+    is_cancelled = "cancellation" in case.way.signals and "--without-block" not in options
+    signals = ("held", "on_lost", *(["cancellation"] if is_cancelled else []))
+    await wait_until(lambda: {r.details[0] for r in holder.all("lost")} >= set(signals), f"the signals {signals}")
+    check_loss(holder, signals, done.at)
+    return holder, rival, "lost"
+
+
+async def finish_after_shutdown(case: Case, how: str) -> None:
+    """Check that the lock passes on when the worker leaves its block or releases its grant, and no sooner."""
+    for options in ((), ("--without-block",)):
+        holder, rival, outcome = await shut_down(case, how, *options)
+        await asyncio.wait([rival.task], timeout=QUIET_S)
+        holder.end_work()
+        await holder.ends_with(outcome)
+        await check_passes_on(rival, time.monotonic(), PATIENCE_S)
+        await rival.release()
+
+
+@scenario(7)
+async def close_under_worker(case: Case) -> None:
+    await finish_after_shutdown(case, "close")
+
+
+@scenario(7)
+async def session_end_under_worker(case: Case) -> None:
+    await finish_after_shutdown(case, "session")
+
+
+@scenario(7)
+async def exit_under_worker(case: Case) -> None:
+    """A daemon thread works during a slow exit handler. If it never finishes, the lock passes on after the exit."""
+    await finish_after_shutdown(case, "exit")
+    holder, rival, _ = await shut_down(case, "exit")
+    await asyncio.wait([rival.task], timeout=QUIET_S)
+    await holder.exit()
+    await holder.reported("stopped")
+    await check_passes_on(rival, time.monotonic(), PATIENCE_S)
+
+
+@scenario(7, ttl_s=BRIEF_TTL_S)
+async def shutdown_under_hung_worker(case: Case) -> None:
+    """The worker never leaves its block. The lock passes on when its lease ends, although the process goes on."""
+    for how in ("close", "session", *([] if case.way.has(Trait.AGENT_GRANTS) else ["exit"])):
+        holder, rival, outcome = await shut_down(case, how)
+        await (await rival.granted(case.patience_s)).release()
+        holder.end_work()
+        await holder.ends_with(outcome)
 
 
 @scenario(7, ttl_s=EXPIRING_TTL_S)

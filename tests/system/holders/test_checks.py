@@ -27,7 +27,6 @@ def timeline(*lines: str) -> Timeline:
         pytest.param(("relies 2", "lost 3 held", "stopped 20"), 9.8, id="unknown deadline"),
         pytest.param(("relies 15", "lost 16 held", "stopped 17"), 15, id="last poll"),
         pytest.param(("relies 2 9", "killed 3"), 3, id="killed"),
-        pytest.param(("closed 2", "relies 3 9", "stopped 4"), 3, id="closed by its own program"),
     ],
 )
 def test_check_fails_if_the_next_grant_comes_before_the_holder_must_have_stopped(reports, free_at) -> None:

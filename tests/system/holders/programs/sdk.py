@@ -7,7 +7,6 @@ same client, and the program then reports ``shared``.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
 import threading
 import time
@@ -15,10 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import holdfast
 import holdfast.sync
+from tests.system.holders.programs import sdk_shutdowns
 from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_of_input, parser, report
+from tests.system.holders.programs.sdk_reports import TIMEOUT_S, check_held, on_lost, reporting_outcome
 from tests.system.holders.programs.sdk_variants import OTHER_NAMES, TaskVariants, ThreadVariants, token_of
 
-TIMEOUT_S = 15
 WINDOW_S = 0.2
 """The window of ``once``. It is shorter than any run, so that every caller is due."""
 SIGNALS_S = 3
@@ -52,22 +52,9 @@ def report_grant(lock, options):
     report("granted", token_of(lock, options))
 
 
-def check_held(lock):
-    now = time.monotonic()
-    if left := lock.held and lock.remaining():
-        report("relies", now + left, at=now)
-        return True
-    report("lost", "held")
-    return False
-
-
 def hang(options):
     while not options.finish.exists():
         time.sleep(STEP_S)
-
-
-def on_lost(reason):
-    report("lost", "on_lost", reason.name.lower())
 
 
 async def lose_in_task(lock, options):
@@ -92,22 +79,6 @@ def lose_in_thread(lock, options):
         time.sleep(STEP_S)
     report("stopped")
     return grant
-
-
-@contextlib.contextmanager
-def reporting_outcome():
-    try:
-        yield
-    except holdfast.LockLost as error:
-        report("ended", "lost", error.reason.name.lower())
-    except holdfast.LockTimeout as error:
-        report("ended", "timeout" if error.definite else "error: the timeout is not definite")
-    except (KeyboardInterrupt, asyncio.CancelledError):
-        report("ended", "cancelled")
-    except holdfast.HoldfastError as error:
-        report("ended", "error", repr(error))
-    else:
-        report("ended", "ok")
 
 
 async def work_in_task(lock, options):
@@ -243,10 +214,14 @@ def main():
     arguments.add_argument("--max-duration", type=float, help="also hang after the loss, until the work is ended")
     arguments.add_argument("--late-block", action="store_true", help="enter the block when its grant is already lost")
     arguments.add_argument("--variant", help="run this program of sdk_variants instead of a plain block")
+    arguments.add_argument("--shutdown", choices=("close", "session", "exit"), help="run sdk_shutdowns instead")
+    arguments.add_argument("--without-block", action="store_true", help="let its worker use acquire() and release()")
     styles = ("asyncio", "asyncio_held_by_agent", "polls", "listens", "both")
     arguments.add_argument("--style", required=True, choices=styles)
     options = arguments.parse_args()
-    if options.style.startswith("asyncio"):
+    if options.shutdown:
+        sdk_shutdowns.run(options)
+    elif options.style.startswith("asyncio"):
         asyncio.run(run_tasks(options))
     else:
         run_threads(options)

@@ -6,6 +6,9 @@
 | ``long_call`` | spends twice the TTL in one call into C that keeps the GIL (threads only) | ``returned`` |
 | ``failed_acquire`` | lets another caller fail to acquire the object, and release it | ``released RESULT`` |
 | ``late_job`` | lets a pool job of the object's previous block read the token | ``read RESULT`` |
+| ``start_up`` | lets a thread or task acquire, drop the object and end, and closes the client at the end | |
+| ``block_beside_worker`` | acquires the lock for a worker, and then tries a block | ``entered RESULT`` |
+| ``try_then_wait`` | fails a try, waits in a helper, and releases the lock itself | ``tried`` |
 | ``pass_on`` | passes a lock with ``renew=False`` on, and closes the client at the end | ``passed LOCK_ID`` |
 | ``session_block`` | takes many locks in a session's block, and leaves it after a loss | ``unnamed COUNT`` |
 """
@@ -16,6 +19,7 @@ import asyncio
 import contextlib
 import contextvars
 import ctypes
+import gc
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -52,12 +56,23 @@ def reporting_release():
         report("released", "ok")
 
 
+@contextlib.contextmanager
+def reporting_entry():
+    try:
+        yield
+    except holdfast.AlreadyHeld:
+        report("entered", "already-held")
+
+
 class Variants:
     def __init__(self, client, session, lock, options):
         self.client, self.session, self.lock, self.options = client, session, lock, options
 
     def _passable_lock(self):
         return self.client.lock(self.options.name, ttl=self.options.ttl, tree=self.options.kind == "tree", renew=False)
+
+    def _new_lock(self):
+        return self.client.lock(self.options.name, ttl=self.options.ttl)
 
     def _report_unnamed(self, losses):
         report("unnamed", len({self.options.name, *OTHER_NAMES}.difference(*(loss.names for loss in losses))))
@@ -89,6 +104,44 @@ class TaskVariants(Variants):
         async with self._block():
             may_read.set()
             await job
+
+    async def start_up(self):
+        async def start():
+            report("granted", (await self._new_lock().acquire()).token)
+            has_started.set()
+
+        has_started = asyncio.Event()
+        asyncio.create_task(start())  # noqa: RUF006 - no task may await it or refer to it
+        await has_started.wait()
+        gc.collect()
+        await self._work()
+        await self.client.close()
+
+    async def block_beside_worker(self):
+        async def work():
+            await self._work()
+            await self.lock.release()
+
+        report("granted", (await self.lock.acquire()).token)
+        worker = asyncio.create_task(work())
+        with reporting_entry():
+            async with self.lock:
+                report("entered", "ok")
+        await worker
+
+    async def try_then_wait(self):
+        async def wait():
+            report("granted", (await self.lock.acquire()).token)
+            has_lock.set()
+
+        assert not await self.lock.acquire(timeout=0)
+        report("tried")
+        has_lock = asyncio.Event()
+        helper = asyncio.create_task(wait())
+        await has_lock.wait()
+        await helper
+        await self._work()
+        await self.lock.release()
 
     async def pass_on(self):
         lock = await self._passable_lock().acquire()
@@ -156,6 +209,35 @@ class ThreadVariants(Variants):
             with self._block():
                 may_read.set()
                 job.result()
+
+    def start_up(self):
+        starter = threading.Thread(target=lambda: report("granted", self._new_lock().acquire().token))
+        starter.start()
+        starter.join()
+        del starter
+        gc.collect()
+        self._work()
+        self.client.close()
+
+    def block_beside_worker(self):
+        def work():
+            self._work()
+            self.lock.release()
+
+        report("granted", self.lock.acquire().token)
+        with ThreadPoolExecutor() as pool:
+            worker = pool.submit(work)
+            with reporting_entry(), self.lock:
+                report("entered", "ok")
+            worker.result()
+
+    def try_then_wait(self):
+        assert not self.lock.acquire(timeout=0)
+        report("tried")
+        with ThreadPoolExecutor() as pool:
+            pool.submit(lambda: report("granted", self.lock.acquire().token)).result()
+            self._work()
+            self.lock.release()
 
     def pass_on(self):
         lock = self._passable_lock().acquire()
