@@ -105,7 +105,8 @@ class ReentrantLock(Nesting, Lock):
         self._acquires.identify_block(acquire)
         if acquire.statement is not None:
             acquire.statement.clean_up = partial(self._end_statement, acquire)
-        self._acquire_or_nest(acquire, None, self._ownership.identify_call())
+        # Only a wrapper such as an ExitStack can drop the lock inside its block.
+        self._acquire_or_nest(acquire, None, self._ownership.identify_call() if acquire.statement is None else None)
         return self
 
     def _end_statement(self, acquire: NestedAcquire) -> None:

@@ -42,12 +42,12 @@ def function_of(frame: FrameType) -> tuple[str, str]:
     return frame.f_globals.get("__name__", ""), frame.f_code.co_qualname
 
 
-def frames_up_to(frame: FrameType | None, root: FrameType | None = None) -> list[FrameType]:
-    """Return the frames from ``root``, or else from the start of the thread, to ``frame``."""
+def frames_up_to(frame: FrameType | None) -> list[FrameType]:
+    """Return the frames from the start of the thread to ``frame``."""
     frames = []
     while frame is not None:
         frames.append(frame)
-        frame = None if frame is root else frame.f_back
+        frame = frame.f_back
     return frames[::-1]
 
 

@@ -206,7 +206,7 @@ def fork():
     codes.add(os.waitpid(pid, 0)[1])
 
 def trace(frame, event, _):
-    if frame.f_globals["__name__"].endswith("ownership.waits"):
+    if frame.f_globals["__name__"].endswith("_sync.loss_event"):
         (thread := threading.Thread(target=fork)).start()
         thread.join()
         return trace

@@ -58,7 +58,6 @@ class ClaimPlan(NamedTuple):
 
 
 class ClaimGrant(RecipeGrant[ClaimPlan]):
-    excludes_copies = False  # A copy can claim another name.
     _may_back_off = False
 
     async def _run_steps(self, limit: WaitLimit) -> None:
