@@ -97,21 +97,22 @@ until(lambda: not tokens())
 
 
 @pytest.mark.long
-async def test_lock_entered_manually_and_then_discarded_stays_held_until_its_thread_ends(service: Service) -> None:
+async def test_lock_entered_manually_and_then_discarded_stays_held_after_its_thread_ends(service: Service) -> None:
     program = """
 def work():
     client.lock("a").__enter__()
     gc.collect()
     print(len(tokens()))
 
-threading.Thread(target=work).start()
-until(lambda: not any("work" in thread.name for thread in threading.enumerate()) and not tokens())
+(thread := threading.Thread(target=work)).start()
+thread.join()
+print(other.lock("a").acquire(timeout=2))
 """
-    assert await output_at(service.url, PROLOGUE + program) == "1"
+    assert await output_at(service.url, PROLOGUE + program) == "1\nFalse"
 
 
 @pytest.mark.long
-async def test_lock_of_an_interrupted_exit_stack_is_released_when_both_are_dropped(service: Service) -> None:
+async def test_lock_of_an_interrupted_exit_stack_stays_held_when_both_are_dropped(service: Service) -> None:
     program = """
 def limit(frame, event, argument):
     if event == "call" and frame.f_code.co_name == "__exit__":
@@ -124,9 +125,10 @@ def work():
 
 with contextlib.suppress(TimeoutError):
     work()
-until(lambda: not tokens())
+gc.collect()
+print(other.lock("a").acquire(timeout=2))
 """
-    await output_at(service.url, PROLOGUE + program)
+    assert await output_at(service.url, PROLOGUE + program) == "False"
 
 
 async def test_failed_release_does_not_cancel_the_acquire_of_another_thread(service: Service) -> None:

@@ -132,30 +132,32 @@ import gevent, threading
 has_lock, may_end = threading.Event(), threading.Event()
 
 def hold():
-    client.lock("b").acquire()
+    lock.acquire()
     has_lock.set()
     may_end.wait()
 
+with client.lock(lock.name):
+    assert not lock.acquire(blocking=False)
 holder = threading.Thread(target=hold)
 holder.start()
 has_lock.wait()
 with gevent.Timeout(0.01, False):
     for _ in range(100_000):
         holder.is_alive()  # The timeout fires in here, and Python 3.11 then marks the thread as stopped.
-gevent.sleep(2.5)  # The SDK checks the owners of dropped locks once a second.
-print(client.get("b").held)
+print(lock.held)
 may_end.set()
-print(client.lock("b", wait=20).acquire().held)
+holder.join()
+print(lock.locked())
 """
 
 
 @pytest.mark.long
-async def test_timeout_in_a_check_of_its_thread_does_not_release_a_dropped_lock() -> None:
+async def test_timeout_in_a_check_of_its_thread_does_not_give_a_grant_to_a_failed_caller() -> None:
     service = Service()
     await service.start()
     try:
         output = await output_at(service.url, f"{PATCH}\nimport holdfast.sync\n{CREATE}{INTERRUPTED_CHECK}")
-        assert output.split() == ["True", "True"]
+        assert output.split() == ["False", "True"]
     finally:
         await service.stop()
 
@@ -164,8 +166,8 @@ ENDED_GREENLETS = """
 import gevent
 
 with client.lock("other", ttl=6) as other:
-    gevent.spawn(lambda: client.lock("b").acquire().held).get()
-    print(client.lock("b", wait=20).acquire().held)
+    gevent.spawn(lambda: client.lock("b", ttl=3).acquire().held).get()
+    print(not client.lock("b").acquire(timeout=7))
     gevent.spawn(lock.acquire).get()
     print(lock.acquire(blocking=False), other.held)
 """
@@ -173,7 +175,7 @@ with client.lock("other", ttl=6) as other:
 
 @pytest.mark.long
 @pytest.mark.parametrize("start", STARTS)
-async def test_greenlet_that_ends_releases_only_the_locks_that_it_has_dropped(start: str) -> None:
+async def test_greenlet_that_ends_releases_nothing(start: str) -> None:
     service = Service()
     await service.start()
     try:

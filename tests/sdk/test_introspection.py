@@ -6,11 +6,11 @@ import _thread
 import asyncio
 import contextlib
 import contextvars
+import gc
 import inspect
 import queue
 import sys
 import threading
-import weakref
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.pool import ThreadPool
 from unittest import mock
@@ -27,7 +27,7 @@ from tests.support.polling import until
 
 class Manager:
     def __enter__(self):
-        return probes.is_context_manager(get_frame(1))
+        pass
 
     @property
     def __exit__(self):  # noqa: PLE0302 - a property
@@ -42,15 +42,6 @@ def test_with_statement_is_told_from_an_attribute_lookup():
     assert not manager.is_statement
 
 
-def test_exit_stack_is_told_from_a_with_statement():
-    class Plain(Manager):
-        def __exit__(self, *error):
-            pass
-
-    with contextlib.ExitStack() as stack, Plain() as is_wrapped:
-        assert (stack.enter_context(Plain()), is_wrapped) == (True, False)
-
-
 def test_generator_keeps_its_id_when_it_is_resumed():
     first, second = (probes.generator_id(get_frame()) for _ in range(2))
     assert first == second != probes.generator_id(get_frame()) == 0
@@ -60,63 +51,34 @@ def test_stack_level_skips_the_sdk():
     assert eval("level()", {"__name__": "holdfast.module", "level": introspection.program_stack_level}) == 2
 
 
-def test_call_continues_in_its_caller_but_not_in_its_repetition():
-    def job():
-        paths.append(probes.call_path(get_frame()))
-        return probes.continues_call(paths[0], ())
-
-    paths = []
-    assert [job() for _ in range(2)] == [True, False]
-    assert probes.continues_call(paths[0], ())
-    job()
-    assert [probes.is_same_site(paths[0], path) for path in paths] == [True, True, False]
-
-
-@pytest.mark.skipif(sys.gettrace() is not None, reason="a traced call is identified by its frame")
-def test_call_path_keeps_no_variable_alive():
-    def job(variable):
-        return weakref.ref(variable), probes.call_path(get_frame())
-
-    reference, _path = job(Manager())
-    assert reference() is None
-
-
-async def test_suspended_call_continues_after_its_await():
-    async def describe(task):
-        return probes.suspended_path(task)
-
-    path = await asyncio.create_task(describe(asyncio.current_task()))
-    assert probes.continues_call(path, (), asyncio.current_task())
-
-
 def test_acquire_counts_as_a_coroutine_function():
     assert inspect.iscoroutinefunction(holdfast.Lock.acquire)
     assert isinstance(mock.Mock(spec=holdfast.Lock).acquire, mock.AsyncMock)
 
 
-async def test_arguments_result_and_context_of_a_task_are_found():
-    value, context = object(), contextvars.Context()
-    task = asyncio.create_task(asyncio.wait_for(asyncio.sleep(0, [value]), 30), context=context)
+async def test_context_of_a_task_is_found():
+    context = contextvars.Context()
+    task = asyncio.create_task(asyncio.sleep(0), context=context)
     assert probes.context_of(task) is context
-    assert [probes.was_started_with(task, [each]) for each in (value, context)] == [True, False]
-    assert not probes.has_returned(task, [value])
     await task
-    assert probes.has_returned(task, [value])
 
 
-async def test_task_that_will_release_is_recognized():
-    async def release():
-        asyncio.Semaphore().release()
+async def test_job_has_returned_only_after_its_end_even_if_its_caller_was_cancelled():
+    def job():
+        jobs.append(probes.current_pool_job())
+        may_end.wait(30)
 
-    tasks = [asyncio.create_task(each) for each in (release(), asyncio.sleep(0))]
-    assert list(map(probes.calls_release, tasks)) == [True, False]
-    await asyncio.gather(*tasks)
-
-
-async def test_variables_of_the_caller_are_found():
-    values = [object()]
-    assert probes.caller_refers_to(values[0], asyncio.current_task())
-    assert not probes.caller_refers_to(Ellipsis, asyncio.current_task())
+    jobs, may_end = [], threading.Event()
+    abandoning = anyio.to_thread.run_sync(job, abandon_on_cancel=True)
+    callers = [asyncio.create_task(each) for each in (asyncio.to_thread(job), abandoning)]
+    await until(lambda: len(jobs) == 2)
+    callers.pop().cancel()
+    await until(lambda: len(asyncio.all_tasks()) <= 2)
+    assert not any(map(probes.has_job_returned, jobs))
+    may_end.set()
+    await callers[0]
+    del abandoning
+    await until(lambda: gc.collect() >= 0 and all(map(probes.has_job_returned, jobs)))
 
 
 async def test_jobs_of_each_pool_have_distinct_stable_keys():

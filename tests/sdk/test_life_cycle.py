@@ -207,7 +207,7 @@ async def test_objects_created_by_a_client_keep_it_connected_when_it_is_no_longe
 
 @pytest.mark.long
 @pytest.mark.parametrize("in_cycle", [False, True])
-async def test_lock_stays_held_for_its_task_after_object_and_client_were_dropped(
+async def test_lock_stays_held_after_object_and_client_were_dropped(
     service: Service, other: holdfast.Client, in_cycle: bool
 ) -> None:
     async def work() -> None:
@@ -222,10 +222,12 @@ async def test_lock_stays_held_for_its_task_after_object_and_client_were_dropped
 
     async def work_and_end() -> None:
         await asyncio.create_task(work())
-        await (await other.lock("a", wait=10).acquire()).release()
+        gc.collect()
+        assert not await other.lock("a").acquire(timeout=1)
+        await other.force_release("a", now=True)
         await forget([], service, connections_left=1)
 
-    with pytest.warns(ResourceWarning, match="unclosed Holdfast client|was not released"):
+    with pytest.warns(ResourceWarning, match="unclosed Holdfast client"):
         await work_and_end()
 
 

@@ -79,25 +79,25 @@ async def test_tasks_sharing_semaphore_object_hold_permits_concurrently(client: 
     assert most == 3
 
 
-async def test_task_that_already_holds_a_lock_enters_its_block_without_acquiring_it_again(
+async def test_task_that_already_holds_a_lock_enters_its_block_through_a_hand_over(
     client: holdfast.Client,
 ) -> None:
     lock = client.lock("a", wait=0)
-    async with await lock.acquire():
+    async with (await lock.acquire()).hand_over() as grant:
         with pytest.raises(AlreadyHeld):
-            await lock.acquire()
+            await grant.acquire()
     await asyncio.wait_for(lock.acquire(), 5)
     with pytest.raises(AlreadyHeld):
         await lock.acquire()
-    async with lock:
-        token = lock.token
+    async with lock.hand_over() as grant:
+        token = grant.token
     assert not await client.check("a", token)
 
 
 @pytest.mark.parametrize("how", ["try_lock", "steal", "a task that has ended"])
 async def test_lock_acquired_for_another_task_can_be_entered_once(client: holdfast.Client, how: str) -> None:
     if how == "a task that has ended":
-        lock = await asyncio.create_task(client.lock("a", wait=0.05).acquire())
+        lock = (await asyncio.create_task(client.lock("a", wait=0.05).acquire())).hand_over()
     else:
         had = await getattr(client, how)("a", **({"wait": 0.05} if how == "steal" else {}))
         assert had is not None
@@ -210,32 +210,11 @@ async def test_loss_in_block_under_wait_for_raises_lock_lost(client: holdfast.Cl
         await asyncio.wait_for(work(), 10)
 
 
-async def test_unreferenced_lock_is_released_when_its_task_ends_unless_its_id_was_read(
-    client: holdfast.Client, other: holdfast.Client
-) -> None:
-    heard: list[Reason] = []
-    ids: list[str] = []
-
-    async def forget() -> None:
-        (await client.lock("forced").acquire()).on_lost(heard.append)
-        await client.lock("dropped").acquire()
-        ids.append((await client.lock("named").acquire()).id)
-        await other.force_release("forced")
-        await asyncio.sleep(0.05)
-        assert (await other.get("dropped")).held, "its task may still rely on it"
-
-    async def forget_and_wait() -> None:
-        await asyncio.create_task(forget())
-        await asyncio.wait_for(other.lock("dropped").acquire(), 2)
-        await asyncio.wait_for(other.lock("forced").acquire(), 2)
-
-    with pytest.warns(ResourceWarning, match="'dropped' was not released by the task"):
-        await forget_and_wait()
-    assert heard == [Reason.FORCED]
-    assert (await other.get("named")).held
-    await asyncio.wait_for(client.lock("mine").acquire(), 5)
-    await asyncio.sleep(0.05)
-    assert (await other.get("mine")).held, "the task that awaited the acquire still runs"
+async def test_unreferenced_lock_still_reports_its_loss(client: holdfast.Client, other: holdfast.Client) -> None:
+    losses: asyncio.Queue[Reason] = asyncio.Queue()
+    (await client.lock("a").acquire()).on_lost(losses.put_nowait)
+    await other.force_release("a")
+    assert await asyncio.wait_for(losses.get(), 10) == Reason.FORCED
 
 
 async def test_acquire_from_another_event_loop_is_rejected(client: holdfast.Client) -> None:
@@ -268,7 +247,7 @@ async def test_lock_acquired_under_wait_for_cannot_be_entered_by_another_task(
     token = lock.token
     with pytest.raises(LockTimeout):
         await asyncio.create_task(enter(lock))
-    assert await enter(lock) == token
+    assert await enter(lock.hand_over()) == token
 
 
 @pytest.mark.parametrize("depths", [(1, 1), (1, 2), (2, 1)])
@@ -277,9 +256,9 @@ async def test_lock_acquired_under_wait_for_cannot_be_entered_by_another_task(
     "make", [lambda c: c.lock("a"), lambda c: c.semaphore("a", 1), lambda c: c.lock_all(["a", "b"])]
 )
 async def test_lock_acquired_under_wait_for_can_be_entered_under_wait_for(client, make, is_copy, depths) -> None:
-    async def work() -> None:
-        async with lock:
-            assert lock.held
+    async def work(grant) -> None:
+        async with grant:
+            assert grant.held
             assert (await client.get("a")).holders[0].token == holder.token
 
     lock = make(client)
@@ -288,7 +267,7 @@ async def test_lock_acquired_under_wait_for_can_be_entered_under_wait_for(client
         await asyncio.sleep(0)
     await within(10, depths[0], lock.acquire())
     (holder,) = (await client.get("a")).holders
-    await within(10, depths[1], work())
+    await within(10, depths[1], work(lock.hand_over()))
     assert not (await client.get("a")).held
     if is_copy:
         await neighbour
@@ -482,7 +461,7 @@ async def test_lock_acquired_in_a_helper_task_belongs_to_the_task_that_awaited_i
             await lock.acquire()
         with pytest.raises(AlreadyHeld):
             await asyncio.wait_for(lock.acquire(), 5)
-        async with lock:
+        async with lock.hand_over():
             pass
 
 

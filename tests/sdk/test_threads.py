@@ -593,7 +593,7 @@ def first(_):
 
 @callback
 def second(_):
-    time.sleep(2.5)  # The SDK checks the owners of dropped locks once a second.
+    time.sleep(2.5)  # Nothing may release the lock meanwhile.
     print(client.get("a").held)
 
 libc.pthread_key_create(ctypes.byref(key), second)

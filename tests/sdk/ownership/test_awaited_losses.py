@@ -1,9 +1,8 @@
-"""A task or thread whose own wait on ``lost`` has returned the loss acquires a new grant with its next block."""
+"""A wait on ``lost`` changes nothing for a block: it acquires, or raises the loss of a grant that was handed over."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -40,19 +39,17 @@ WAITS = {
 
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("is_lost_first", [False, True])
-async def test_own_wait_lets_the_block_acquire_but_only_for_that_grant(holdfast_sim, wait, is_lost_first):
-    lock = await (await holdfast.connect()).lock("a").acquire()
+async def test_first_block_raises_the_loss_after_a_wait(holdfast_sim, wait, is_lost_first):
+    lock = (await (await holdfast.connect()).lock("a").acquire()).hand_over()
     first, expiry = lock.token, asyncio.create_task(holdfast_sim.expire("a"))
     if is_lost_first:
         await expiry
     await WAITS[wait](lock)
     await expiry
-    async with lock:
-        assert lock.token > first
-    await lock.acquire()
-    await holdfast_sim.expire("a")
     with pytest.raises(LockLost):
         await enter(lock)
+    async with lock:
+        assert lock.token > first
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -64,57 +61,19 @@ async def test_task_enters_every_kind_of_lock_after_its_wait(holdfast_sim, kind)
     assert await enter(lock)
 
 
-@pytest.mark.parametrize(
-    "wait",
-    [lambda task: asyncio.wait_for(asyncio.shield(task), 0.01), lambda task: asyncio.wait([task], timeout=0.01)],
-)
-async def test_wait_that_timed_out_does_not_count_when_its_helper_ends(holdfast_sim, wait):
-    lock = await (await holdfast.connect()).lock("a").acquire()
-    helper = asyncio.create_task(lock.lost.wait())
-    with contextlib.suppress(TimeoutError):
-        await wait(helper)
-    await holdfast_sim.expire("a")
-    with pytest.raises(LockLost):
-        await enter(lock)
-
-
-@pytest.mark.parametrize("is_given_signal", [False, True])
-async def test_wait_of_another_task_does_not_count(holdfast_sim, is_given_signal):
-    async def monitor(lost):
-        await lost
-
-    lock = await (await holdfast.connect()).lock("a").acquire()
-    await holdfast_sim.expire("a")
-    await asyncio.create_task(monitor(lock.lost) if is_given_signal else watch(lock))
-    with pytest.raises(LockLost):
-        await enter(lock)
-
-
 @pytest.mark.parametrize("kind", KINDS)
-def test_thread_enters_after_its_wait_but_only_for_that_grant(holdfast_sync_sim, kind):
+def test_thread_enters_after_its_wait_unless_the_grant_was_handed_over(holdfast_sync_sim, kind):
     lock = KINDS[kind](holdfast.sync.connect())
     lock.acquire()
     holdfast_sync_sim.expire("a")
     assert lock.lost.wait(30)
     lock.lost.clear()
     assert enter_sync(lock)
-    lock.acquire()
+    grant = lock.acquire().hand_over()
     holdfast_sync_sim.expire("a")
+    assert grant.lost.wait(30)
     with pytest.raises(LockLost):
-        enter_sync(lock)
-
-
-def test_thread_raises_unless_its_own_wait_has_returned_the_loss(holdfast_sync_sim):
-    lock = holdfast.sync.connect().lock("a").acquire()
-    assert not lock.lost.wait(0)
-    lock.lost.set()
-    assert lock.lost.wait()
-    holdfast_sync_sim.expire("a")
-    assert lock.lost.is_set()
-    with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(lock.lost.wait, 30).result()
-    with pytest.raises(LockLost):
-        enter_sync(lock)
+        enter_sync(grant)
 
 
 def test_wait_of_an_earlier_job_of_the_pool_thread_does_not_count(holdfast_sync_sim):

@@ -14,8 +14,9 @@ from asgiref.sync import sync_to_async
 
 import holdfast
 import holdfast.sync
-from holdfast import InvalidArgument, LockLost, LockTimeout, NotHeld
+from holdfast import AlreadyHeld, InvalidArgument, LockLost, LockTimeout, NotHeld
 from holdfast.testing import Simulation
+from tests.sdk.ownership.callers import KINDS
 
 
 @pytest.fixture(params=["lazy", *(["eager"] if hasattr(asyncio, "eager_task_factory") else [])])
@@ -67,7 +68,7 @@ HELPERS = [
 
 @pytest.mark.parametrize("helper", HELPERS)
 @pytest.mark.parametrize("acquire", [holdfast.Lock.acquire, take])
-async def test_only_the_call_that_awaited_the_acquire_enters(lock, helper, acquire):
+async def test_task_that_awaited_the_acquire_enters_only_through_a_hand_over(lock, helper, acquire):
     async def stranger():
         await is_held.wait()
         await enter(lock)
@@ -79,8 +80,9 @@ async def test_only_the_call_that_awaited_the_acquire_enters(lock, helper, acqui
     is_held.set()
     with pytest.raises(LockTimeout):
         await other
-    async with lock:
-        assert lock.token == token
+    with pytest.raises(AlreadyHeld, match=r"'async with lock\.hand_over\(\):'"):
+        await enter(lock)
+    assert await enter(lock.hand_over()) == token
 
 
 async def test_lock_that_a_task_has_returned_can_be_entered_after_a_late_await(sim, lock):
@@ -91,7 +93,7 @@ async def test_lock_that_a_task_has_returned_can_be_entered_after_a_late_await(s
     await sim.advance()
     with pytest.raises(LockTimeout):
         await asyncio.create_task(enter(lock))
-    assert lock.token == await enter(await task)
+    assert lock.token == await enter((await task).hand_over())
 
 
 async def test_task_that_only_inherits_the_context_of_a_finished_task_waits(lock):
@@ -108,7 +110,7 @@ async def test_task_that_only_inherits_the_context_of_a_finished_task_waits(lock
         await (await asyncio.create_task(request()))
 
 
-async def test_sibling_and_awaiter_wait_for_the_task_that_will_release(lock):
+async def test_sibling_and_awaiter_do_not_enter_beside_the_task_that_will_release(lock):
     async def release():
         await may_end.wait()
         await lock.release()
@@ -119,18 +121,22 @@ async def test_sibling_and_awaiter_wait_for_the_task_that_will_release(lock):
 
     may_end = asyncio.Event()
     releaser, sibling = await asyncio.create_task(request())
-    for stranger in (sibling, enter(lock)):
-        with pytest.raises(LockTimeout):
-            await stranger
+    with pytest.raises(LockTimeout):
+        await sibling
+    with pytest.raises(AlreadyHeld):
+        await enter(lock)
     may_end.set()
     await releaser
 
 
-async def test_next_job_of_a_worker_task_waits(lock):
-    with pytest.raises(LockTimeout):
+async def test_next_job_of_a_worker_task_waits_only_after_a_hand_over(lock):
+    with pytest.raises(AlreadyHeld):
         for job in (take, enter):
             await job(lock)
-    await lock.release()
+    grant = lock.hand_over()
+    with pytest.raises(LockTimeout):
+        await enter(lock)
+    await grant.release()
 
 
 async def test_late_release_by_a_background_task_does_not_end_the_next_block(sim, lock):
@@ -200,7 +206,7 @@ def test_lost_grant_that_was_released_through_its_own_object_delays_no_release(h
     locks.release()
 
 
-async def test_child_and_awaiter_wait_for_a_task_that_releases_through_an_attribute(lock):
+async def test_child_and_awaiter_do_not_enter_beside_a_task_that_releases_through_an_attribute(lock):
     class Service:
         async def reindex(self):
             await may_end.wait()
@@ -212,9 +218,10 @@ async def test_child_and_awaiter_wait_for_a_task_that_releases_through_an_attrib
 
     may_end = asyncio.Event()
     releaser, child = await asyncio.create_task(Service().request())
-    for stranger in (child, enter(lock)):
-        with pytest.raises(LockTimeout):
-            await stranger
+    with pytest.raises(LockTimeout):
+        await child
+    with pytest.raises(AlreadyHeld):
+        await enter(lock)
     may_end.set()
     await releaser
 
@@ -228,7 +235,7 @@ async def test_block_that_was_not_handed_the_grant_explains_its_wait(sim, caplog
         await worker
 
 
-def test_block_on_a_wrapper_enters_the_grant_that_its_caller_acquired_through_the_wrapper(sync_lock):
+def test_block_on_a_wrapper_raises_if_its_caller_has_acquired_through_the_wrapper(sync_lock):
     class Wrapper:
         def acquire(self):
             return sync_lock.acquire().token
@@ -246,8 +253,9 @@ def test_block_on_a_wrapper_enters_the_grant_that_its_caller_acquired_through_th
 
     for manager in (Wrapper(), held()):
         token = Wrapper().acquire()
-        with manager:
-            assert sync_lock.token == token
+        with pytest.raises(AlreadyHeld), manager:
+            pytest.fail("the block has run")
+        assert enter_sync(sync_lock.hand_over()) == token
 
 
 async def test_handed_over_grant_keeps_its_callbacks_and_excludes_its_former_owner(sim, lock):
@@ -284,7 +292,7 @@ def trace(*_):
 
 
 @pytest.mark.parametrize("tracer", [None, trace])
-def test_second_call_of_a_handler_in_one_thread_waits(sync_lock, tracer, request):
+def test_second_call_of_a_handler_in_one_thread_raises(sync_lock, tracer, request):
     request.addfinalizer(lambda before=sys.gettrace(): sys.settrace(before))  # noqa: B008
     sys.settrace(tracer)
 
@@ -294,7 +302,7 @@ def test_second_call_of_a_handler_in_one_thread_waits(sync_lock, tracer, request
         else:
             enter_sync(sync_lock)
 
-    with pytest.raises(LockTimeout):
+    with pytest.raises(AlreadyHeld):
         for method in ("POST", "PUT"):
             handle(method)
     sync_lock.release()
@@ -306,14 +314,16 @@ def test_grant_of_a_finished_thread_is_not_entered(sync_lock):
     thread.join()
     with pytest.raises(LockTimeout):
         enter_sync(sync_lock)
-    sync_lock.release()
+    with pytest.raises(NotHeld):
+        sync_lock.release()
+    assert sync_lock.locked()
 
 
 def test_lock_that_a_helper_function_has_acquired_can_be_passed_to_another(sync_lock):
     def acquire():
         return sync_lock.acquire()
 
-    assert acquire().token == enter_sync(sync_lock)
+    assert acquire().token == enter_sync(sync_lock.hand_over())
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
@@ -324,3 +334,27 @@ def test_worker_enters_the_result_of_a_recipe_but_not_the_shared_object():
         assert isinstance(pool.submit(locks(list)).exception(), LockTimeout)
         assert grant.tokens == pool.submit(grant(lambda: grant.tokens)).result()
     assert not grant.held
+
+
+@pytest.mark.parametrize("finish", [lambda lock: lock.release(), lambda lock: lock.hand_over()(asyncio.sleep)(0)])
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "reentrant"])
+async def test_block_of_a_task_that_holds_the_lock_raises_and_leaves_the_grant(holdfast_sim, kind, finish):
+    lock = KINDS[kind](await holdfast.connect())
+    await lock.acquire()
+    with pytest.raises(AlreadyHeld, match=r"'async with lock\.hand_over\(\):'"):
+        await lock(asyncio.sleep)(0)
+    assert lock.held
+    await finish(lock)
+    assert not await lock.locked()
+
+
+@pytest.mark.parametrize("finish", [lambda lock: lock.release(), lambda lock: lock.hand_over()(list)()])
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "reentrant"])
+def test_block_of_a_thread_that_holds_the_lock_raises_and_leaves_the_grant(holdfast_sync_sim, kind, finish):
+    lock = KINDS[kind](holdfast.sync.connect())
+    lock.acquire()
+    with pytest.raises(AlreadyHeld, match=r"'with lock\.hand_over\(\):'"), lock:
+        pytest.fail("the block has run")
+    assert lock.held
+    finish(lock)
+    assert not lock.locked()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import itertools
+import queue
 import weakref
 from concurrent.futures import ThreadPoolExecutor, wait
 
@@ -245,9 +246,10 @@ async def test_failed_task_releases_a_grant_only_when_no_task_may_be_using_it(ho
         return asyncio.create_task(may_end.wait())
 
     lock, may_end = (await holdfast.connect()).lock("a"), asyncio.Event()
+    async with (await holdfast.connect()).lock("a"):
+        assert not await lock.acquire(blocking=False)
     taker = asyncio.create_task(take())
     await holdfast_sim.advance(1)
-    assert not await lock.acquire(blocking=False)
     with pytest.raises(holdfast.NotHeld):
         await lock.release()
     may_end.set()
@@ -270,11 +272,11 @@ def test_failed_thread_does_not_confirm_the_loss_of_a_running_block(holdfast_syn
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_failed_thread_does_not_own_a_later_grant_until_it_is_handed_over(holdfast_sync_sim, kind):
+def test_failed_thread_does_not_own_an_earlier_grant_until_it_is_handed_over(holdfast_sync_sim, kind):
     lock = KINDS[kind](holdfast.sync.connect())
-    with holdfast.sync.connect().lock("a"), pytest.raises(FAILURES):
-        lock.acquire()
     in_thread(lock.acquire)
+    with pytest.raises(FAILURES):
+        lock.acquire()
     assert view(lock) == {False}
     handed = in_thread(lock.hand_over)
     assert view(handed) == {True}
@@ -289,13 +291,13 @@ def test_failed_thread_owns_the_result_of_try_lock_that_is_handed_over(holdfast_
 
 
 @pytest.mark.parametrize("kind", ["exclusive", "semaphore", "reentrant"])
-def test_failed_thread_may_release_and_is_a_helper_again_after_a_success(holdfast_sync_sim, kind):
+def test_failed_thread_is_a_helper_again_after_a_success(holdfast_sync_sim, kind):
     lock = KINDS[kind](holdfast.sync.connect())
     in_thread(lock.acquire)
     for succeed in (lock(lambda: None), lambda: lock.acquire().release()):
         with pytest.raises(FAILURES):
             lock.acquire()
-        lock.release()
+        in_thread(lock.hand_over).release()
         succeed()
         in_thread(lock.acquire)
         assert view(lock) == {True}
@@ -322,16 +324,27 @@ async def test_task_still_owns_its_grant_after_a_second_acquire_has_failed(holdf
 
 
 def test_failed_thread_does_not_own_a_grant_that_arrives_during_its_check(holdfast_sync_sim):
+    def hold():
+        acquired.put(lock.acquire())
+        checked.get(timeout=30)
+        lock.release()
+
+    def start_holder():
+        pool.submit(hold)
+        acquired.get(timeout=30)
+
+    acquired, checked = queue.SimpleQueue(), queue.SimpleQueue()
     client = holdfast.sync.connect()
     lock, modules = client.lock("a"), "holdfast._client.ownership.threads"
     for place in itertools.count():
         with client.lock("a"):
             assert not lock.acquire(blocking=False)
-        with Interleaving(lambda: in_thread(lock.acquire), place, modules=modules, event="line") as interleaving:
-            assert view(lock) == {False}
+        with ThreadPoolExecutor(1) as pool:
+            with Interleaving(start_holder, place, modules=modules, event="line") as interleaving:
+                assert view(lock) == {False}
+            checked.put(None)
         if not interleaving.has_acted:
             break
-        lock.release()
 
 
 async def test_lock_does_not_keep_a_failed_task_alive(holdfast_sim):

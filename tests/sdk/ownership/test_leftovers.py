@@ -115,7 +115,7 @@ def test_thread_forgets_dropped_locks_when_their_session_ends(holdfast_sync_sim)
 
 
 @pytest.mark.parametrize("kind", ["lock", "session"])
-async def test_broken_lock_without_an_object_passes_on_when_its_task_ends(holdfast_sim, kind):
+async def test_broken_lock_without_an_object_passes_on_when_its_lease_ends(holdfast_sim, kind):
     client, other, may_end = await holdfast.connect(), await holdfast.connect(), asyncio.Event()
 
     async def work():
@@ -131,11 +131,13 @@ async def test_broken_lock_without_an_object_passes_on_when_its_task_ends(holdfa
     may_end.set()
     await worker
     await holdfast_sim.advance()
+    assert await other.try_lock("a") is None
+    await holdfast_sim.advance(60)
     async with other.lock("a", wait=0):
         pass
 
 
-def test_thread_releases_the_other_names_of_a_dropped_set_when_it_ends_long_after_a_loss(holdfast_sync_sim):
+def test_thread_keeps_the_other_names_of_a_dropped_set_when_it_ends_long_after_a_loss(holdfast_sync_sim):
     client, other = holdfast.sync.connect(), holdfast.sync.connect()
 
     def work():
@@ -149,8 +151,8 @@ def test_thread_releases_the_other_names_of_a_dropped_set_when_it_ends_long_afte
         gc.collect()
         assert other.get("b").held
     worker.result()
-    holdfast_sync_sim.advance(2)
-    assert not other.get("b").held
+    holdfast_sync_sim.advance(30)
+    assert other.get("b").held
 
 
 def test_thread_keeps_the_other_names_of_a_dropped_set_that_has_lost_one(holdfast_sync_sim):

@@ -1,4 +1,4 @@
-"""A block that is meant for an existing grant enters it or raises its loss, and never acquires in its place."""
+"""The first block on a grant that was handed over enters it or raises its loss, and never acquires in its place."""
 
 from __future__ import annotations
 
@@ -47,9 +47,10 @@ async def take(lock):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("helper", [lambda call: call, asyncio.gather, lambda call: asyncio.wait_for(call, 30)])
-async def test_block_after_acquire_raises_the_loss_once(holdfast_sim, client, kind, helper):
+async def test_block_on_the_hand_over_of_an_acquire_raises_the_loss_once(holdfast_sim, client, kind, helper):
     lock = KINDS[kind](client)
     await helper(take(lock))
+    lock = lock.hand_over()
     await holdfast_sim.expire("a")
     with pytest.raises(LockLost):
         async with lock:
@@ -80,25 +81,24 @@ def test_thread_raises_the_loss_of_a_grant_that_was_handed_to_it(holdfast_sync_s
 @pytest.mark.parametrize(
     "acquire",
     [
-        lambda client: client.lock("a").acquire(),
+        lambda client: client.lock("a").acquire().hand_over(),
         lambda client: client.try_lock("a"),
         lambda client: client.try_lock("a", reentrant=True),
         lambda client: client.steal("a"),
     ],
 )
-@pytest.mark.parametrize(
-    "call", [None, lambda lock: lock.token, lambda lock: lock.renew(), lambda lock: lock.release()]
-)
-def test_block_acquires_only_after_a_call_has_raised_the_loss(holdfast_sync_sim, acquire, call):
+@pytest.mark.parametrize("call", [enter_sync, lambda lock: lock.release()])
+def test_block_acquires_only_after_a_block_or_a_release_has_raised_the_loss(holdfast_sync_sim, acquire, call):
     lock = acquire(holdfast.sync.connect())
     holdfast_sync_sim.expire("a")
-    with pytest.raises(LockLost):
-        (call or enter_sync)(lock)
+    for each in (lambda lock: lock.token, lambda lock: lock.renew(), call):
+        with pytest.raises(LockLost):
+            each(lock)
     assert enter_sync(lock)
 
 
 async def test_loss_that_was_raised_to_a_monitoring_task_is_still_raised_by_the_block(holdfast_sim, client):
-    lock = await client.lock("a").acquire()
+    lock = (await client.lock("a").acquire()).hand_over()
     await holdfast_sim.expire("a")
     with pytest.raises(LockLost):
         await asyncio.create_task(lock.renew())
@@ -112,7 +112,7 @@ async def test_error_that_precedes_the_grant_does_not_count_as_its_loss(holdfast
         await lock.renew()
     with pytest.raises(holdfast.NotHeld):
         lock.hand_over()
-    await lock.acquire()
+    lock = (await lock.acquire()).hand_over()
     await holdfast_sim.expire("a")
     with pytest.raises(LockLost):
         await enter(lock)
@@ -132,7 +132,7 @@ async def test_block_raises_a_loss_whose_timer_has_not_fired(client, monkeypatch
 
 @pytest.mark.parametrize("is_own_client", [False, True])
 async def test_release_by_id_is_a_loss_only_if_another_client_has_sent_it(holdfast_sim, client, is_own_client):
-    lock = await client.lock("a").acquire()
+    lock = (await client.lock("a").acquire()).hand_over()
     await (client if is_own_client else await holdfast.connect()).release(lock.id)
     await holdfast_sim.advance()
     with contextlib.nullcontext() if is_own_client else pytest.raises(LockLost):
@@ -143,17 +143,19 @@ async def test_release_by_id_is_a_loss_only_if_another_client_has_sent_it(holdfa
 async def test_unrelated_block_acquires_and_leaves_the_loss_to_the_task_that_was_given_the_grant(
     holdfast_sim, client, kind
 ):
-    async def work():
+    async def work(grant):
         await may_start.wait()
-        await enter(lock)
+        await enter(grant)
 
     async def request():
         await lock.acquire()
-        return asyncio.create_task(work())
+        return asyncio.create_task(work(lock.hand_over()))
 
     lock, may_start = KINDS[kind](client), asyncio.Event()
     [worker] = await asyncio.gather(request())
     await holdfast_sim.expire("a")
+    if kind == "lock_all":  # The rest of the set stays held for the worker.
+        await holdfast_sim.expire("b")
     assert await asyncio.create_task(enter(lock))
     may_start.set()
     with pytest.raises(LockLost):
@@ -167,7 +169,7 @@ def test_block_of_another_thread_acquires_and_leaves_the_loss_to_the_owner(holdf
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(enter_sync, lock).result()
     with pytest.raises(LockLost):
-        enter_sync(lock)
+        lock.release()
 
 
 def test_block_after_the_client_was_closed_says_so(holdfast_sync_sim):
@@ -193,15 +195,13 @@ async def test_each_of_many_blocks_raises_the_loss_of_its_own_grant(holdfast_sim
 
     async def parent():
         await lock.acquire()
-        return asyncio.create_task(child(lock))
+        return asyncio.create_task(child(lock.hand_over()))
 
     async def work():
         if successor == "child":
             return await (await asyncio.gather(parent()))[0]
         await asyncio.gather(lock.acquire() if successor == "caller" else take(lock))
-        await may_enter.wait()
-        async with lock:
-            return lock.held
+        return await child(lock.hand_over())
 
     lock, may_enter = client.lock("a", shared=True), asyncio.Event()
     workers = asyncio.gather(*(work() for _ in range(100)), return_exceptions=True)

@@ -51,7 +51,7 @@ async def acquire_and_release(lock, _):
 
 async def acquire_and_block(lock, _):
     await lock.acquire()
-    async with lock:
+    async with lock.hand_over():
         await asyncio.sleep(0)
 
 
@@ -60,14 +60,14 @@ async def take_over_from_helper(lock, _):
         await lock.acquire()
 
     await asyncio.create_task(helper())
-    async with lock:
+    async with lock.hand_over():
         await asyncio.sleep(0)
 
 
 async def leave_to_child(lock, number):
     async def parent():
         await lock.acquire()
-        return asyncio.create_task(block(lock, number))
+        return asyncio.create_task(block(lock.hand_over(), number))
 
     await (await asyncio.gather(parent()))[0]
 
@@ -170,9 +170,8 @@ async def test_each_of_many_tasks_enters_the_grant_that_its_finished_helper_has_
     async def work():
         helper = asyncio.create_task(acquire())
         await may_enter.wait()
-        await helper
-        async with lock:
-            assert lock.token == tokens[helper]
+        async with (await helper).hand_over() as grant:
+            assert grant.token == tokens[helper]
 
     lock, may_enter, tokens = (await holdfast.connect()).semaphore("a", FEW, wait=0), asyncio.Event(), {}
     workers = asyncio.gather(*(work() for _ in range(FEW)))

@@ -1,4 +1,4 @@
-"""A task enters the grant that it has acquired, whatever an earlier task of the same parent has left behind."""
+"""A task hands over the grant that it has acquired, whatever an earlier task of the same parent has left behind."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ async def lose_grant(lock, other):
 async def test_retry_enters_its_own_grant(client, other, kind, first_job, is_first_in_parent, start):
     async def retry():
         token = (await lock.acquire()).token
-        async with lock:
-            assert lock.token == token
+        async with lock.hand_over() as grant:
+            assert grant.token == token
 
     lock = KINDS[kind](client, 5)
     first = first_job(lock, other)
@@ -51,6 +51,6 @@ async def test_parent_gets_the_grant_of_a_retry_that_only_acquires(client, other
     await first_job(lock, other)
     await STARTS[start](lock.acquire())
     token = lock.token
-    async with lock:
-        assert lock.token == token
+    async with lock.hand_over() as grant:
+        assert grant.token == token
     assert not await lock.locked()

@@ -89,10 +89,10 @@ async def test_losing_one_lock_ends_the_block_and_releases_the_others(
 
 
 async def test_entering_block_after_loss_raises_lock_lost(sim: Simulation, lock: holdfast.Lock) -> None:
-    await lock.acquire()
+    grant = await lock.acquire()
     await sim.expire("x/1")
     with pytest.raises(holdfast.LockLost):
-        await use(lock)
+        await use(grant)
 
 
 async def test_closing_client_fails_waiting_acquire(

@@ -109,15 +109,14 @@ async def test_losing_one_lock_loses_whole_set(sim: Simulation, client: Client) 
     assert await in_use(client) == []
 
 
-async def test_lock_set_that_is_no_longer_referenced_is_released_when_its_task_ends(
+async def test_lock_set_that_is_no_longer_referenced_stays_held_when_its_task_ends(
     sim: Simulation, client: Client
 ) -> None:
     async def forget() -> None:
         await client.lock_all(NAMES).acquire()
 
-    with pytest.warns(ResourceWarning, match="not released"):
-        await asyncio.gather(forget(), sim.advance())
-    assert await in_use(client) == []
+    await asyncio.gather(forget(), sim.advance(100))
+    assert await in_use(client) == sorted(NAMES)
 
 
 async def test_set_accepts_maximum_size_and_rejects_invalid_name_lists(client: Client) -> None:
