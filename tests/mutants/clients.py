@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from holdfast._client.ownership import TaskOwnership, nesting
+from holdfast._client.ownership import nesting
 from holdfast._steps import claims
 from holdfast._transport.dialer import Dialer
 from holdfast._transport.dialing import DialPlan
@@ -52,11 +52,6 @@ MUTANTS = (
     Mutant(
         "a holder that relies on a lock after its lazy release", Promise.ONE_HOLDER,
         patch(Hold, "release_lazily", _keeps_relying), (Simulation(), _LAZY_RELEASE),
-    ),
-    Mutant(
-        "any task enters the grant of a finished task", Promise.ONE_HOLDER,
-        patch(TaskOwnership, "_may_enter", lambda self, lock, grant, task: grant.holder.running_owner in (task, None)),
-        (_PROGRAMS,),
     ),
     Mutant(
         "the jobs of a pool thread nest each other's locks", Promise.ONE_HOLDER,

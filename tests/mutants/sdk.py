@@ -177,7 +177,9 @@ def _forgets_a_release_without_an_answer(self: Hold, error: HoldfastError) -> No
     self.state = State.IDLE
 
 
-def _keeps_a_grant_that_came_too_late(self: GroupClient, name: str, token: int, loss: object = None) -> None:
+def _keeps_a_grant_that_came_too_late(
+    self: GroupClient, name: str, token: int, loss: object = None, on_response: object = None
+) -> None:
     """Skip the release of a grant that arrived too late."""
 
 
