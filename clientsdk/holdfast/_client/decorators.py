@@ -7,8 +7,9 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from contextvars import ContextVar
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, SupportsIndex, TypeVar, cast, overload
 
+from holdfast._util.local_object import LocalObject, Reduced
 from holdfast.errors import InvalidArgument, InvalidName, NotDue, NotHeld
 
 from .base_lock import BaseLock
@@ -50,6 +51,11 @@ def _set_temporarily(variable: ContextVar[T], value: T) -> Iterator[None]:
             variable.reset(outer)
 
 
+def _as_innermost(lock: object) -> AbstractContextManager[None]:
+    """Set the variable for a wrapper. cloudpickle copies the globals of wrappers, and cannot copy a variable."""
+    return _set_temporarily(_innermost_lock, lock)
+
+
 def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, Any]) -> Callable[P, Any]:
     """Wrap ``work`` in a ``with`` block. A call for which the lock is not due returns None."""
     if isgeneratorfunction(work) or iscoroutinefunction(work) or isasyncgenfunction(work):
@@ -64,7 +70,7 @@ def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, A
         try:
             with lock:
                 has_started = True
-                with _set_temporarily(_innermost_lock, lock):
+                with _as_innermost(lock):
                     return work(*args, **kwargs)
         except NotDue:
             if has_started:
@@ -87,7 +93,7 @@ def locked_coroutine_function(
         try:
             async with lock:
                 has_started = True
-                with _set_temporarily(_innermost_lock, lock):
+                with _as_innermost(lock):
                     return await work(*args, **kwargs)
         except NotDue:
             if has_started:
@@ -97,17 +103,20 @@ def locked_coroutine_function(
     return under_the_lock
 
 
-class _PerCall(Generic[L]):
+class _PerCall(LocalObject, Generic[L]):
     """A decorator that creates a lock object for each call, with ``create(name)``."""
 
     def __init__(self, name: Callable[..., Any], create: Callable[[Any], L], example: object = "{name}") -> None:
         if iscoroutinefunction(name):
             raise InvalidArgument(f"name must be a string or an ordinary function, got the coroutine function {name!r}")
         self._name_function = name
-        self._create = create
+        self._create, self._example = create, example
         self._validation_lock: Any = create(example)
         """A lock that is never acquired. It rejects invalid arguments and functions before the first call."""
         self._current: ContextVar[L] = ContextVar("holdfast lock of the call")
+
+    def __reduce_ex__(self, protocol: SupportsIndex, /) -> Reduced:
+        return type(self), (self._name_function, self._create, self._example)
 
     @property
     def current(self) -> L:

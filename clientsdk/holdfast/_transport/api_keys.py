@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast._util.fork import delaying_forks
 from holdfast.core.key_source import KeySource
+from holdfast.core.service_id import ServiceId
 from holdfast.errors import InvalidArgument
 from holdfast_common.protocol.security.api_keys import parse_api_key, split_key
 from holdfast_common.protocol.text.values import file_text, parse_path
@@ -24,8 +25,29 @@ class FileKey(str):
     source: KeySource
 
 
+class ClientKey(str):
+    """The key of one client, which gives all its transports the same :class:`ServiceId`."""
+
+    __slots__ = ("plain", "service_id")
+    plain: str
+    service_id: ServiceId
+
+
+def client_key(api_key: str, digest: bytes = b"") -> ClientKey:
+    """Return ``api_key`` with a new :class:`ServiceId`."""
+    key = ClientKey(api_key)
+    key.plain, key.service_id = api_key, ServiceId(digest)
+    return key
+
+
+def service_id_of(api_key: str) -> ServiceId:
+    """Return the record of a transport's handshakes."""
+    return api_key.service_id if isinstance(api_key, ClientKey) else ServiceId()
+
+
 def key_source_of(api_key: str) -> KeySource:
     """Return the source of the keys with which a transport connects."""
+    api_key = api_key.plain if isinstance(api_key, ClientKey) else api_key
     return api_key.source if isinstance(api_key, FileKey) else KeySource(api_key)
 
 

@@ -1,4 +1,4 @@
-"""Records how each client was created, so that the test kit can redirect it (``docs/guide/test-kit.md``)."""
+"""Records how each client was created, so that it can be pickled, and the test kit can redirect it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol
 
+from holdfast._transport.api_keys import client_key
 from holdfast._transport.url import Address
 from holdfast_common.protocol.process_info import ProcessInfo, local_process
 from holdfast_common.protocol.security.tls import ClientTls, TrustStore, as_trust_store
@@ -39,6 +40,9 @@ class Origin:
     kit: ClassVar[Kit | None] = None
     """The test kit, or None if this process has not used it yet."""
 
+    call: tuple[Callable[..., Any], dict[str, Any]]
+    """The ``connect`` function, and its arguments other than ``api_key`` and ``lazy``."""
+
     def __init__(
         self,
         resolve: Callable[[], ConnectionSettings],
@@ -50,12 +54,14 @@ class Origin:
         self._process, self._pid = process, os.getpid()
         self._process_info = local_process(process).pack()
         kit = Origin.kit
-        self.settings = (
+        self.settings = with_service_id(
             confine(resolve(), confinement.current()) if kit is None else kit.settings_for(resolve, timeout_s)
         )
         if kit is None and self.settings[0].tls:
             # Load the CAs now, so that a forked child follows the same file and inherits its last usable contents.
             self.settings = (*self.settings[:3], as_trust_store(self.settings[3]))
+        self.current_settings = self.settings
+        """The settings in use, which differ from ``settings`` while the test kit redirects the client."""
         self.telemetry = telemetry
         self.on_deadlock: Literal["warn", "raise"] = "warn"
         self.number = next(_numbers)
@@ -85,6 +91,11 @@ class Origin:
 def all_origins() -> list[Origin]:
     """Return the origins of all clients of this process, oldest first."""
     return [origin for ref in _origins.valuerefs() if (origin := ref()) is not None]
+
+
+def with_service_id(settings: ConnectionSettings, digest: bytes = b"") -> ConnectionSettings:
+    """Return settings whose transports record their handshakes in one new ``ServiceId``."""
+    return settings[0], client_key(settings[1], digest), settings[2], settings[3]
 
 
 def confine(settings: ConnectionSettings, rule: Confinement | None) -> ConnectionSettings:

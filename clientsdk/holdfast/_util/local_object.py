@@ -1,19 +1,29 @@
-"""The base class of the objects that cannot leave their process, because they rely on a connection."""
+"""The base class of the objects that rely on a connection of their process."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NoReturn, Self, SupportsIndex
+
+Reduced = tuple[Callable[..., Any], tuple[Any, ...]]
+"""The function that loads a pickled object, and its arguments."""
 
 
 class LocalObject:
-    """Rejects pickling and deep copies with an error that names the fix. A shallow copy shares the connection."""
+    """Rejects deep copies, and pickling unless a subclass allows it. A shallow copy shares the connection."""
 
     __slots__ = ()
 
-    def __reduce_ex__(self, protocol: SupportsIndex, /) -> NoReturn:
+    def __reduce_ex__(self, protocol: SupportsIndex, /) -> Reduced:
         raise TypeError(
-            f"cannot pickle or deep-copy a Holdfast {type(self).__name__}, because it relies on a connection of this "
-            "process: connect in the worker, and pass it the name of the lock"
+            f"cannot pickle a Holdfast {type(self).__name__} that has state in this process, as sessions, their locks "
+            "and most recipes do: send the client and the name, and create it in the worker"
+        )
+
+    def __deepcopy__(self, memo: object) -> NoReturn:
+        raise TypeError(
+            f"cannot deep-copy a Holdfast {type(self).__name__}, because it relies on a connection: share the object, "
+            "or use copy.copy()"
         )
 
     def __copy__(self) -> Self:

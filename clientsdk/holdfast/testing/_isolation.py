@@ -23,7 +23,14 @@ import msgspec
 from holdfast._transport import confinement
 from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.discovery import clusters_here
-from holdfast._transport.origins import ConnectionSettings, Origin, all_origins, confine, confined_settings
+from holdfast._transport.origins import (
+    ConnectionSettings,
+    Origin,
+    all_origins,
+    confine,
+    confined_settings,
+    with_service_id,
+)
 from holdfast._transport.url import KEY, parse_url
 from holdfast.errors import InvalidArgument
 
@@ -235,6 +242,7 @@ class Isolation:
         if placement.redirect_scope is None and placement.own_scope is None:
             restarter.park()
         placement.redirect_scope, origin.is_deferred = destination, destination is _NO_CLUSTER_SCOPE
+        origin.current_settings = _settings_in(destination, origin)
         if destination is None:
             has_test_threads = any(thread in self._test_threads for thread in threading.enumerate())
             restarter.restart(None, checks_threads=has_test_threads and origin.settings[0] != NOWHERE)
@@ -243,9 +251,8 @@ class Isolation:
         elif destination.simulated_transports is not None:
             restarter.restart(destination.simulated_transports)
         else:
-            settings = confined_settings(destination.rule, origin.settings[2])
             restarter.restart(
-                real_transport_factory(settings),
+                real_transport_factory(origin.current_settings),
                 is_sealed=destination is _NO_CLUSTER_SCOPE,
                 connects=destination is not _NO_CLUSTER_SCOPE,
             )
@@ -271,6 +278,14 @@ class Isolation:
         return scope in placement.scopes_at_creation or (
             address == scope.rule.address and api_key != self._scopes[scope]
         )
+
+
+def _settings_in(scope: Scope | None, origin: Origin) -> ConnectionSettings:
+    """Return the settings of a client in ``scope``. A simulation has no handshake from which to learn its id."""
+    if scope is None:
+        return origin.settings
+    digest = b"" if scope.simulated_transports is None else b"simulation"
+    return with_service_id(confined_settings(scope.rule, origin.settings[2]), digest)
 
 
 def _find_real_endpoints() -> frozenset[tuple[str, int]]:

@@ -8,7 +8,7 @@ import secrets
 
 from msgspec.structs import replace
 
-from holdfast._transport.api_keys import key_source_of
+from holdfast._transport.api_keys import key_source_of, service_id_of
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.process_id import FORK_MARKER, current_fork_marker
 from holdfast.core.agent.client import AgentCore, AgentTransport
@@ -27,6 +27,7 @@ def create_core(transport: AgentTransport, api_key: str, timeout_s: float) -> Ag
     core = AgentCore(transport, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=FORK_MARKER)
     if keys.has_file:
         core.pool.key_file = KeyFileWatcher(keys, core)
+    core.pool.service_id = service_id_of(api_key)
     core.pool.identify = _Identity().apply
     return core
 

@@ -13,6 +13,7 @@ from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, Protocol
 
+from holdfast.core.service_id import ServiceId
 from holdfast.core.too_old import read_welcome
 from holdfast.errors import Forbidden, HoldfastError, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from holdfast_common.protocol.agent import AgentMsg, Listen, Lost, decode_acquire
@@ -170,6 +171,7 @@ class AgentPool:
         self.identify: Callable[[bytes], bytes] = lambda hello: hello
         """Returns the HELLO for a new connection."""
         self.key_file: KeyFile | None = None
+        self.service_id = ServiceId()
         self._on_lost = on_lost
         self._reclaim = reclaim
         self.idle_connections: deque[Connection] = deque()
@@ -370,6 +372,7 @@ class AgentPool:
             if isinstance(response, HoldfastError):
                 raise response
             welcome = read_welcome(response, "agent")
+            self.service_id.check(welcome)
             if self.key_file is not None:
                 self.key_file.on_accepted(key, welcome.tenant)
             await connection.exchange(
