@@ -161,6 +161,9 @@ class Program(ABC):
         except holdfast.AlreadyHeld as error:
             if "hand_over()" not in str(error):
                 raise
+        except holdfast.ClientClosed:  # The caller has yet to release the grant of its acquire.
+            if call.was_granted or self.record.shutdown != "close":
+                raise
         except holdfast.LockTimeout:
             self.check_second_acquire(call)
             raise

@@ -22,6 +22,7 @@ def check(search: Search, seeds: range) -> None:
         ("tasks", range(80)),
         ("tasks", range(17003518, 17003519)),  # A helper reads a copy that the next block reuses.
         ("tasks", range(436, 437)),  # The client is closed under a task that has acquired through gather.
+        pytest.param("tasks", range(10253, 10254), marks=pytest.mark.long),  # close() follows a hand-over.
         pytest.param("threads", range(300), marks=pytest.mark.long),
         pytest.param("threads", range(126000100, 126000200), marks=pytest.mark.long),  # Two threads start a first job.
         pytest.param("tasks", range(100, 400), marks=pytest.mark.long),
