@@ -7,13 +7,12 @@ Loading neither connects nor needs any settings. Dask's scheduler loads tasks on
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, SupportsIndex
 
 from holdfast._transport.api_keys import service_id_of
-from holdfast._transport.exit_handlers import _Installed, install_exit_handlers
+from holdfast._transport.exit_handlers import install_again_after_fork
 from holdfast._transport.url import KEY, KEY_FILE, parse_url
 from holdfast._util.fork import process_mutex
 from holdfast._util.local_object import LocalObject, Reduced
@@ -100,26 +99,17 @@ def _new_client(connect: Callable[..., Any], arguments: dict[str, Any], digest: 
     origin.call = connect, arguments
     service_id = service_id_of(origin.settings[1])
     service_id.digest, service_id.is_required, service_id.settings_error = digest, True, settings_error
-    if util := sys.modules.get("multiprocessing.util"):
-        util.register_after_fork(origin, _reinstall_exit_handlers)
+    install_again_after_fork(origin)
     return client
 
 
-def _reinstall_exit_handlers(_: object) -> None:
-    """Install the handlers again, because a fork server's child drops its finalizers after loading its arguments."""
-    _Installed.pid = 0
-    install_exit_handlers()
-
-
-def reduce_lock(lock: Any, nesting_class: type | None) -> Reduced | None:
-    """Return the call that creates a lock with the same arguments, or None if they include state of the client."""
+def reduce_lock(lock: Any, nesting_class: type | None, *, is_recipe: bool = False) -> Reduced | None:
+    """Return the call that creates a lock with the same arguments, or None if it depends on a session."""
     grant, arguments = lock._grant, lock._arguments()
-    options, session_or_plan = arguments[3:5]
-    origin = getattr(lock, "_process", grant.transport).origin
-    # Only the plan of ``once`` has windows. Those of the other recipes include tables of the client.
-    if origin is None or not (session_or_plan is None or hasattr(session_or_plan, "windows")):
+    options, origin = grant.hold.options, getattr(lock, "_process", grant.transport).origin
+    if origin is None or grant.hold.session is not None:
         return None
-    needs_router = session_or_plan is not None or (options and options.mode in (Mode.TREE, Mode.TREE_SHARED))
+    needs_router = is_recipe or (options and options.mode in (Mode.TREE, Mode.TREE_SHARED))
     settings = grant.is_lazy, grant.max_duration_ms, grant.max_hold_ms
     return _load_lock, (_reduce_client(origin)[1], type(lock), arguments, bool(needs_router), settings, nesting_class)
 

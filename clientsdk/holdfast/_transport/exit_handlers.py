@@ -59,6 +59,17 @@ def install_exit_handlers() -> None:
             util.Finalize(None, _run_exit_handlers, (package == "multiprocessing",), exitpriority=-1)
 
 
+def install_again_after_fork(client: object) -> None:
+    """Keep the handlers of an unpickled client. A fork server's child drops them after it has loaded its arguments."""
+    if util := sys.modules.get("multiprocessing.util"):
+        util.register_after_fork(client, _install_again)
+
+
+def _install_again(_: object) -> None:
+    _Installed.pid = 0
+    install_exit_handlers()
+
+
 def _run_exit_handlers(waits_for_threads: bool) -> None:
     """Run the exit handlers from a finalizer, but only after the child's other threads, which may still use their
     locks."""

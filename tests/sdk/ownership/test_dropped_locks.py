@@ -144,3 +144,19 @@ def test_thread_gets_no_warning_for_a_lock_that_has_another_end(holdfast_sync_si
     holdfast_sync_sim.advance(SEVERAL_TTLS_S)
     assert kept.held
     assert not warnings_in(caplog)
+
+
+def test_collected_generator_ends_its_block_without_a_warning(holdfast_sync_sim, caplog):
+    client = holdfast.sync.connect()
+
+    def steps(cycle):
+        with client.lock("a"):
+            yield cycle
+
+    cycle = []
+    cycle.append(steps(cycle))
+    next(cycle[0])
+    del cycle
+    gc.collect()
+    holdfast_sync_sim.advance(1)
+    assert (client.get("a").held, warnings_in(caplog)) == (False, [])

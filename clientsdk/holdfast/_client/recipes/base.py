@@ -12,6 +12,7 @@ from holdfast._client.grant import AMBIGUOUS, Grant
 from holdfast._client.owner import Owner
 from holdfast._steps.base import WaitLimit, new_hold
 from holdfast._transport.base import Transport
+from holdfast._util.local_object import Reduced
 from holdfast.core.base_hold import HELD
 from holdfast.core.finish import Finish, Record, WorkGrant, unrecorded_error
 from holdfast.core.lock import Hold
@@ -172,6 +173,9 @@ class BaseRecipe(BaseLock[Any], Generic[G]):
     def _arguments(self) -> tuple[Any, ...]:
         grant = self._own_grant
         return grant.name, grant.ttl_ms, grant.wait_ms, grant.options, grant.plan
+
+    def _reduce(self) -> Reduced | None:
+        return None  # The plans of most recipes include tables of the client.
 
     def _clone(self) -> Self:
         if not isinstance(callbacks := self._grant.callbacks, CallbackChain):
