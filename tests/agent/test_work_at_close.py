@@ -7,6 +7,7 @@ import sys
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 
 import pytest
 
@@ -167,6 +168,51 @@ def test_waiters_of_an_ended_session_leave_their_queues_although_its_lease_is_sp
             assert all(is_free(rival, each, 30) for each in names)
 
 
+def test_lock_that_a_working_thread_has_awaited_in_a_helper_is_spared(url, service, rival, name):
+    @contextlib.contextmanager
+    def tried_first(lock):
+        with rival.lock(name):
+            assert not lock.acquire(blocking=False)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(lock.acquire).result()
+        yield lock
+        lock.release()
+
+    client = holdfast.sync.connect(url, service.api_key)
+    with working(tried_first, client.lock(name, ttl=LONG_TTL)):
+        client.close()
+        assert not is_free(rival, name)
+    assert is_free(rival, name, 30)
+
+
+async def test_end_of_a_blocking_session_spares_the_block_of_another_task(service, rival, name):
+    async def end():
+        session.end()
+
+    with holdfast.sync.connect(service.url, service.api_key) as client:
+        session = client.session(ttl=LONG_TTL)
+        with pytest.raises(LockLost), session.lock(name):
+            await asyncio.create_task(end())
+            assert not is_free(rival, name)
+        assert is_free(rival, name, 30)
+
+
+def test_client_that_has_stayed_connected_is_closed_in_a_forked_child(service, name):
+    program = f"""
+import contextlib, os, holdfast.sync
+client = holdfast.sync.connect({service.url!r}, {service.api_key!r})
+grant = client.lock({name!r}).acquire().hand_over()
+client.close()
+if not os.fork():
+    with contextlib.suppress(holdfast.ClientClosed):
+        client.try_lock("child")
+        os._exit(1)
+    os._exit(0)
+raise SystemExit(os.wait()[1] != 0)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=30)
+
+
 def connect(url, service):
     return holdfast.connect(url, service.api_key, held_by="client" if url == service.url else "agent")
 
@@ -221,6 +267,21 @@ started.wait()
 if closes:
     client.close()
 """,
+    "thread of an ended loop": """
+import asyncio, atexit, sys, threading, time
+atexit.register(lambda: print(grant.held, flush=True) or sys.stdin.readline())  # This runs after the SDK's handlers.
+import holdfast
+
+async def main():
+    client = await holdfast.connect(url, key, held_by="agent" if "unix" in url else "client")
+    grant = (await client.lock(name, ttl=120).acquire()).hand_over()
+    threading.Thread(target=time.sleep, args=[600], daemon=True).start()
+    if closes:
+        await client.close()
+    return grant
+
+grant = asyncio.run(main())
+""",
     "task": """
 import asyncio, sys, holdfast
 
@@ -244,7 +305,7 @@ asyncio.run(main())
 }
 
 
-@pytest.mark.parametrize(("worker", "closes"), [("daemon thread", False), ("daemon thread", True), ("task", True)])
+@pytest.mark.parametrize(("worker", "closes"), [*product(PROGRAMS, [True]), *product(list(PROGRAMS)[:2], [False])])
 def test_lock_of_a_worker_that_never_releases_passes_on_when_the_program_ends(
     url, service, rival, name, worker, closes
 ):

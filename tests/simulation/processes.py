@@ -366,7 +366,7 @@ class ClientMachine(Machine):
 
     async def _farewell(self, link: AsyncTransport) -> None:
         if not link.core.closing:  # else it had not connected yet, and its cancelled task closes it
-            await link.reconnect_and_release()
+            await link.reconnect_and_release(None)
             self.world.count("state: said goodbye")
         self.kill()
 

@@ -104,8 +104,8 @@ async def _request_on_held_lock(
     return detail
 
 
-async def end_session(transport: Transport, session_id: str, reason: str, now: bool, callers: Sequence[object]) -> None:
-    """End a session in every shard group. ``callers`` are the owners of a :class:`Closer`."""
+async def end_session(transport: Transport, session_id: str, reason: str, now: bool, closer: Closer) -> None:
+    """End a session in every shard group."""
     try:
         id_bytes = bytes.fromhex(session_id)
     except ValueError:
@@ -113,7 +113,7 @@ async def end_session(transport: Transport, session_id: str, reason: str, now: b
     if len(id_bytes) != 16:
         raise InvalidArgument(f"session_id must be 32 hexadecimal digits, got {session_id!r}")
     own_session = transport.core.sessions.get(id_bytes)
-    if own_session is not None and not now and own_session.is_in_use(Closer(callers, ends_own_blocks=True)):
+    if own_session is not None and not now and own_session.is_in_use(closer):
         own_session = None  # End it as another client would, so that its locks stay held until the work has ended.
     options = Options(session=id_bytes, reason=reason_of(reason), now=bool(now) or own_session is not None)
     _check_allowed(transport, Kind.END, "", options)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Never, Self, Unpack, overload
 import holdfast
 from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import lock_options, new_lock, semaphore_options
+from holdfast._client.ownership import calling_tasks
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient, ThreadTransport
 from holdfast._transport.confinement import held_elsewhere_error
@@ -210,7 +211,7 @@ class Session(LocalObject):
         """
         try:
             session = self.wrapped
-            self._transport.run(session._end(_calling_thread()))
+            self._transport.run(session._end(session_closer()))
         except BaseException:
             self._end_in_background()
             raise
@@ -220,7 +221,7 @@ class Session(LocalObject):
         if (
             self._transport is self._process.transport
         ):  # else its locks have ended with their transport, or are a parent's
-            self._transport.call_in_background(partial(self._session.core.end, None, _calling_thread()))
+            self._transport.call_in_background(partial(self._session.core.end, None, session_closer()))
 
     __aenter__ = NEEDS_PLAIN_WITH
 
@@ -237,5 +238,7 @@ class Session(LocalObject):
         self._block = None
 
 
-def _calling_thread() -> Closer:
-    return Closer([threading.current_thread()], ends_own_blocks=True)
+def session_closer() -> Closer:
+    """Return the calling thread as the one that ends a session."""
+    # The tasks of an event loop share its thread, so a block of that thread may be another task's.
+    return Closer([threading.current_thread()], ends_own_blocks=not calling_tasks())
