@@ -12,6 +12,7 @@ from tests.simulation.disk_plans import with_slow_disks
 from tests.simulation.holds import with_limited_renewals
 from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
+from tests.simulation.limited_jobs import with_limited_jobs
 from tests.simulation.machine_plans import draw_machine_plan
 from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, with_moves, with_outage, with_restore
 from tests.simulation.rebalancing import with_rebalancing
@@ -70,7 +71,7 @@ def _releases(seed: int) -> Plan:
 
 
 def _recipes(seed: int) -> Plan:
-    return _small(seed, recipes=1.0)
+    return _sometimes(_small(seed, recipes=1.0), limited_jobs=(with_limited_jobs, 0.5))
 
 
 def _keys(seed: int) -> Plan:

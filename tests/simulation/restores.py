@@ -172,7 +172,8 @@ class _Program:
         started = []
 
         async def attempt() -> None:
-            async with self.client.once(job, every=DAY_S, retry=job.endswith("retried"), ttl=TTL_S, wait=PATIENCE_S):
+            retry = job.endswith("retried")
+            async with self.client.once(job, every=DAY_S, timezone="UTC", retry=retry, ttl=TTL_S, wait=PATIENCE_S):
                 started.append(job)
 
         try:

@@ -40,6 +40,8 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
         yield replace(plan, changes=changes)
     for occupants in _less(plan.occupants):
         yield replace(plan, occupants=occupants)
+    for jobs in _less(plan.limited_jobs):
+        yield replace(plan, limited_jobs=jobs)
     if plan.has_stray:
         yield replace(plan, has_stray=False)
     for clients in _less(plan.clients):

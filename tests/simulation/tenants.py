@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_common.protocol.tenants import DEFAULT_POOL
 from tests.simulation.failures import NoProgress
+from tests.simulation.limited_jobs import JobTenant
 from tests.simulation.occupants import Occupant
 from tests.simulation.processes import ClientMachine
 from tests.simulation.provisioning import Provisioning
@@ -39,12 +40,15 @@ class Tenants:
             Occupant(ClientMachine(world, f"occupant{number}", routers, ""), occupancy, logs)
             for number, occupancy in enumerate(plan.occupants, start=1)
         ]
+        self._job_tenants = [
+            JobTenant(f"jobs{number}", job, operator, routers) for number, job in enumerate(plan.limited_jobs, start=1)
+        ]
         self.is_busy = False
-        """Whether a pool or a tenant has yet to be created, or a quota to be changed."""
+        """Whether a pool or a tenant has yet to be created, a quota to be changed, or a limited job to be called."""
 
     def start(self, own: Sequence[ClientMachine], neighbour: ClientMachine, stray: Stray | None) -> None:
         """Begin to create pools and tenants. ``own`` are the machines that use the key of the applications' tenant."""
-        if self._plan.pools or self._occupants:
+        if self._plan.pools or self._occupants or self._job_tenants:
             self.is_busy = True
             self._operator.spawn(self._provision(own, neighbour, stray), "provisioning")
 
@@ -59,6 +63,8 @@ class Tenants:
                 neighbour.key = await provisioning.create_tenant("neighbour", plan.home, {})
             for occupant in self._occupants:
                 tasks.create_task(occupant.administer(self._operator, provisioning))
+            for tenant in self._job_tenants:
+                tasks.create_task(tenant.run(provisioning, plan.home))
             for pool in range(len(plan.pools) + 1):
                 await provisioning.await_pool(pool)
             if stray is not None:

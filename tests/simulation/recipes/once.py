@@ -1,22 +1,25 @@
 """Jobs that run once per window, on hosts whose wall clocks differ.
 
 The job must start once per window. With ``retry``, it must run again after a failure, and never after an acknowledged
-success. After the faults, it must run in a new window. A daily job whose callers wait out outages must not be skipped
-by all of them.
+success. After the faults, it must run in a new window. Without ``retry``, each window that the log shows as used must
+have a run or a call with an unknown outcome (``job_calls.py``). A late call of a schedule keeps its own window.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from dataclasses import dataclass, field, replace
 from math import inf
 from zlib import crc32
 
 import holdfast
 from holdfast._steps.once import CLOCK_ALLOWANCE_MS
+from holdfast_common.protocol.frames import MarkKind
+from holdfast_shard.machine import LockMachine
+from tests.simulation.entries import row_of
 from tests.simulation.plan import JOBS, SKEW_S, Plan, Step
 from tests.simulation.processes import DRIFT
+from tests.simulation.recipes.job_calls import JobCalls, Outcome
 from tests.simulation.recipes.program import Program, Recipe
 from tests.simulation.watch import Ask, Watch
 
@@ -25,6 +28,9 @@ DAILY_WAIT_S = 900.0
 """The wait of a daily job. It is longer than the time for which a group remembers a client."""
 SCHEDULES = {1.0: "* * * * * *", DAY_S: "@daily"}
 """The schedule that has the same windows as a period. Half of the programs pass it instead."""
+TOLERANCES_S = {1.0: 0.1, DAY_S: 30.0}
+"""The documented default tolerance of each schedule."""
+ROUNDING_S = 0.002
 
 
 class JobFailed(Exception):
@@ -35,6 +41,9 @@ class JobFailed(Exception):
 class _Job:
     every: float
     retry: bool
+    calls: JobCalls
+    used: dict[float, float] = field(default_factory=dict)
+    """The time at which the log first showed each window as used."""
     started: set[float] = field(default_factory=set)
     finished: float = -inf
     """The latest window in which the job's body finished."""
@@ -45,27 +54,31 @@ class _Job:
 class Jobs(Recipe):
     def __init__(self, watch: Watch, plan: Plan) -> None:
         super().__init__(watch, plan)
-        self._jobs = {name: _Job(*terms) for name, terms in JOBS.items()}
-        self._unfinished: Counter[str] = Counter()
-        """The number of calls of each daily job that have neither returned nor been skipped."""
+        self._jobs = {name: _Job(*terms, JobCalls(self.world, name)) for name, terms in JOBS.items()}
+        watch.on_entry.append(self._note_used_windows)
+
+    def _note_used_windows(self, machine: LockMachine, group: int, index: int) -> None:
+        for name, job in self._jobs.items():
+            row = None if job.retry else row_of(machine, name)
+            mark = None if row is None else row.mark(int(MarkKind.WINDOW))
+            if mark is not None and mark.value:
+                every_ms = round(job.every * 1000)
+                job.used.setdefault(mark.value // every_ms * every_ms / 1000, self.world.now)
 
     async def _run_daily(self, program: Program, step: Step) -> bool:
         """Run a job with a long window and a long wait. Each second has a new one, so that faults meet its start."""
         name = f"daily {int(self.world.now)}"
-        self._jobs.setdefault(name, _Job(DAY_S, retry=False))
-        self._unfinished[name] += 1
-        has_run = await self.run(program, replace(step, name=name, wait=DAILY_WAIT_S))
-        self._unfinished[name] -= 1
-        return has_run
+        self._jobs.setdefault(name, _Job(DAY_S, retry=False, calls=JobCalls(self.world, name)))
+        return await self.run(program, replace(step, name=name, wait=DAILY_WAIT_S))
 
     async def run(self, program: Program, step: Step) -> bool:
         """Run the job, which fails if ``flag`` is set. Return False if it was not due."""
         if step.number == 3 and step.name == "job":
             return await self._run_daily(program, step)
         job, began, wall_s = self._jobs[step.name], self.world.now, program.process.wall_s()
-        windows = {"every": job.every}
+        windows = {"every": job.every, "timezone": "UTC" if job.every == DAY_S else None}
         if job.every in SCHEDULES and crc32(program.who.encode()) % 2:
-            windows = {"schedule": SCHEDULES[job.every], "timezone": "UTC", "tolerance": 0}
+            windows = {"schedule": SCHEDULES[job.every], "timezone": "UTC"}
             self.reached("job called with a schedule")
         once = program.client.once(
             step.name, **windows, retry=job.retry, ttl=step.ttl, wait=step.wait, metadata=program.who
@@ -73,7 +86,10 @@ class Jobs(Recipe):
         finished: list[int] = []
 
         async def body(ask: Ask) -> None:
+            call.outcome, call.window = Outcome.RAN, once.window
             self._started(ask, once.window, began)
+            if "schedule" in windows and program.application.machine.disturbed_until < began:
+                self._check_own_window(program, job, once.window, wall_s)
             await program.stay(step)
             if step.flag:
                 raise JobFailed
@@ -81,7 +97,8 @@ class Jobs(Recipe):
             finished.append(ask.lock.token)
 
         try:
-            await self.under(program, once, body)
+            with job.calls.record(program.who, once) as call:
+                await self.under(program, once, body)
         except JobFailed:
             self.reached("job failed")
         except holdfast.NotDue as error:
@@ -98,6 +115,14 @@ class Jobs(Recipe):
                 job.succeeded.setdefault(once.window, (self.world.now, token))
         return True
 
+    def _check_own_window(self, program: Program, job: _Job, window: float, called_s: float) -> None:
+        """Check that a scheduled run has taken neither a window that had ended, nor one beyond the tolerance."""
+        early_s = window - program.process.wall_s()
+        if called_s % job.every > job.every / 2 and window < called_s:
+            self.reached("job called late with a schedule")
+        if early_s > TOLERANCES_S[job.every] + ROUNDING_S or window + job.every < called_s - ROUNDING_S:
+            self.watch.violate("a late call keeps its window", f"{program.who} runs {early_s:.3f} s before {window}")
+
     def _started(self, ask: Ask, window: float, called: float) -> None:
         name = ask.lock.name
         job, text = self._jobs[name], f"{ask.who} starts {name} again in window {window}"
@@ -112,11 +137,13 @@ class Jobs(Recipe):
         job.started.add(window)
 
     async def when_calm(self, program: Program) -> None:
-        """Check that a host whose clock is ahead runs each job in a new window, and reruns a failed job that has
-        ``retry``."""
-        for name, unfinished in self._unfinished.items():
-            if not (unfinished or self._jobs[name].started):
-                self.watch.violate("a job that is due runs", f"all callers of {name} were skipped")
+        """Check that no run was lost in silence. A host whose clock is ahead must then run each job in a new window,
+        and rerun a failed job that has ``retry``."""
+        for job in self._jobs.values():
+            if job.every == DAY_S:
+                job.calls.check_skips()
+            for window, used_at in job.used.items():
+                job.calls.check_used(window, used_at)
         program.application.machine.set_wall(SKEW_S)
         await asyncio.sleep(max(every for every, _ in JOBS.values()) * (1 + 2 * DRIFT))
         for name, (_, retry) in JOBS.items():
