@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 from msgspec.structs import replace
 
 from holdfast._client import factories
-from holdfast._client.recipes import lock_set, summer_time
+from holdfast._client.recipes import lock_set
 from holdfast._client.recipes.base import RecipeGrant
 from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Leadership, LeadershipGrant, Observing
@@ -17,15 +18,17 @@ from holdfast._steps import claims, gate, once
 from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.election import Leader
 from holdfast._steps.parallel import Attempt, Parallel, request_each
+from holdfast._steps.schedule import Schedule
 from holdfast.core.base_hold import HELD
 from holdfast.core.batch import NO_CALLER
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
+from holdfast.errors import HoldfastError
 from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 
-_MARK = once.JobStart.mark
+_MARK, _START = once.JobStart.mark, once.JobStart.run
 _LEAVE = OnceGrant.exit_block
 _WAIT_IN_ALL = claims.Claiming._wait_in_all
 _CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._send
@@ -41,6 +44,30 @@ async def _skipped(*_: object) -> None:
 
 async def _trusts_its_look(self: once.JobStart, *arguments: Any) -> None:
     await _MARK(self, *arguments)
+
+
+class _LastMarkFailed(Exception):
+    """Carries the error of a mark past the code that would ignore it, or make it indefinite."""
+
+
+async def _needs_last_mark(self: once.JobStart, acquirer: Any, window_ms: int, *more: Any, **named: Any) -> int | None:
+    try:
+        return await _MARK(self, acquirer, window_ms, *more, **named)
+    except HoldfastError as error:
+        if self.has_used_window and window_ms:
+            raise _LastMarkFailed(error) from None
+        raise
+
+
+async def _raises_error_of_last_mark(self: once.JobStart, *arguments: Any) -> None:
+    try:
+        await _START(self, *arguments)
+    except _LastMarkFailed as failure:
+        raise failure.args[0] from None
+
+
+def _tolerates_half_of_the_gap(self: Schedule, start_ms: int) -> int:
+    return start_ms - min(self.tolerance_ms, (start_ms - self.start_at(start_ms - 1)) // 2)
 
 
 async def _only_releases(self: Claim, **_: object) -> None:
@@ -115,6 +142,10 @@ def _mutant(name: str, breaks: Promise, apply: Apply) -> Mutant:
     return Mutant(name, breaks, apply, (Simulation("recipes"), Selection((f"tests/sdk/recipes/{tests}", _FAILURES))))
 
 
+def _job_mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
+    return Mutant(name, breaks, apply, (Selection((f"tests/simulation/test_jobs.py::{test}",)), Simulation("recipes")))
+
+
 _FAILURES = "tests/sdk/recipes/test_failures.py"
 _TIMERS = (Selection(("tests/sdk/recipes/test_schedulers.py",)),)
 _TESTS = {
@@ -141,12 +172,25 @@ MUTANTS = (
         _TIMERS,
         undoes_default=True,
     ),
-    Mutant(
-        "once: summer time skips a run silently",
+    _job_mutant(
+        "once: a refused last mark costs the run",
         Promise.WINDOW,
-        patch(summer_time, "check_skipped_call", _skipped),
-        _TIMERS,
-        undoes_default=True,
+        patches(
+            patch(once.JobStart, "mark", _needs_last_mark), patch(once.JobStart, "run", _raises_error_of_last_mark)
+        ),
+        "test_job_whose_tenant_reaches_its_rate_at_any_step_loses_no_run",
+    ),
+    _job_mutant(
+        "once: an error after a used window is definite",
+        Promise.REJECTED,
+        patch(once, "after_a_change", nullcontext),
+        "test_job_that_loses_its_lease_and_its_quota_after_its_mark_gets_an_indefinite_error",
+    ),
+    _job_mutant(
+        "once: a late call takes the next window",
+        Promise.WINDOW,
+        patch(Schedule, "_earliest_call_ms", _tolerates_half_of_the_gap),
+        "test_late_call_of_a_schedule_keeps_its_window",
     ),
     _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases)),
     _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token)),
