@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Iterator
 
@@ -34,6 +35,12 @@ async def other(sim: Simulation) -> holdfast.Client:
 @pytest.fixture
 def wire(client: holdfast.Client) -> Wire:
     return Wire(client)
+
+
+@pytest.fixture
+def long_plain_periods(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept any period without a time zone, as the hosts of 0.12.0 do."""
+    monkeypatch.setattr("holdfast._steps.window_arguments.PLAIN_EVERY_MS_MAX", math.inf)
 
 
 @pytest.fixture(scope="package")
