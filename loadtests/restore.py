@@ -89,7 +89,7 @@ def run_command(cluster: LocalCluster, *arguments: str | Path) -> Command:
 async def has_run(client: holdfast.Client, job: str) -> bool:
     """Run a yearly job, and return whether it had already run."""
     try:
-        async with client.once(job, every=YEAR_S):
+        async with client.once(job, every=YEAR_S, timezone="UTC"):
             return False
     except holdfast.NotDue:
         return True

@@ -77,7 +77,7 @@ async def command(stage: Stage) -> AsyncIterator[Row]:
     python, plain, period, cron, shell = await stage.medians(
         partial(_program_ms, stage, sys.executable, "-c", "import asyncio, msgspec"),
         lock,
-        partial(lock, "--once-per", "1d"),
+        partial(lock, "--once-per", "1h"),
         partial(lock, "--schedule", SCHEDULE, "--timezone", ZONE),
         partial(_program_ms, stage, "sh", "-c", SHELL, CLIENTS / "shell/holdfast.sh"),
     )

@@ -18,7 +18,7 @@ from .stage import THIS_PROCESS, TIMEOUT_S, Row, Stage, expect
 
 ZONE = "Europe/Berlin"
 SCHEDULE = "0 6 * * mon-fri"
-DAY_S = 86_400
+HOUR_S = 3600
 ITEMS = 15
 ITEM_PAUSE_S = 0.2
 
@@ -36,14 +36,14 @@ async def jobs(stage: Stage) -> AsyncIterator[Row]:
     call: dict[str, Any] = {"metadata": [("authorization", f"Bearer {stage.cluster.api_key}")], "timeout": TIMEOUT_S}
 
     async def over_sdk(job: dict[str, Any]) -> None:
-        await run_job(client, stage.new_name(), **(job or {"every": DAY_S}))
+        await run_job(client, stage.new_name(), **(job or {"every": HOUR_S}))
 
     async def over_http(job: dict[str, Any]) -> None:
-        run = await http.post("/v1/once", json={"name": stage.new_name(), **(job or {"every_ms": 1000 * DAY_S})})
+        run = await http.post("/v1/once", json={"name": stage.new_name(), **(job or {"every_ms": 1000 * HOUR_S})})
         await http.post("/v1/done", json={"receipt": run.json()["receipt"]})
 
     async def over_grpc(job: dict[str, Any]) -> None:
-        request = recipes_pb2.OnceRequest(name=stage.new_name(), **(job or {"every": {"seconds": DAY_S}}))
+        request = recipes_pb2.OnceRequest(name=stage.new_name(), **(job or {"every": {"seconds": HOUR_S}}))
         await stub.Done(recipes_pb2.DoneRequest(receipt=(await stub.Once(request, **call)).receipt), **call)
 
     # A router that serves many tenants finds few schedules in its cache, and a new process finds none.

@@ -468,7 +468,7 @@ async def test_lock_acquired_in_a_helper_task_belongs_to_the_task_that_awaited_i
 async def test_worker_cannot_enter_the_job_run_of_the_task_that_waits_for_it() -> None:
     with Simulation():
         client = await holdfast.connect()
-        job = client.once("job", every=86_400)
+        job = client.once("job", every=86_400, timezone="UTC")
         await asyncio.wait_for(job.acquire(), 10)
         with pytest.raises(holdfast.NotDue):
             await asyncio.wait_for(asyncio.create_task(enter(job)), 10)

@@ -23,7 +23,8 @@ def name(request):
 
 
 def post(caller, route, name, accept=HEARTBEATS, **fields):
-    body = {"once": {"name": name, "every_ms": DAY_MS}, "claim": {"names": [name]}}.get(route, {"name": name})
+    job = {"name": name, "every_ms": DAY_MS, "timezone": "UTC"}
+    body = {"once": job, "claim": {"names": [name]}}.get(route, {"name": name})
     body |= {"resumable": True, "wait_ms": DAY_MS, **fields}
     caller.say(caller.post(f"/v1/{route}", json.dumps(body).encode(), Accept=accept, Idempotency_Key=f'"{name}"'))
 

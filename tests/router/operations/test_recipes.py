@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.errors import Conflict, LockTimeout, NotDue
+from holdfast.errors import Conflict, InvalidArgument, LockTimeout, NotDue
 from holdfast_common.protocol.frames import Kind, decode_batch
 from holdfast_common.protocol.messages import Msg, decode_request
 from holdfast_router.operations import recipe_requests as op
@@ -60,14 +60,29 @@ async def test_name_of_a_claim_whose_response_was_lost_is_claimed_again(one, two
 
 
 async def test_job_repeated_at_another_router_keeps_a_grant_whose_lease_needs_a_top_up(one, two):
-    job = op.Once(name="topped up", every_ms=8000 * HOUR_MS, retry=True, ttl_ms=10_000, wait_ms=2000)
+    job = op.Once(name="topped up", every_ms=8000 * HOUR_MS, timezone="UTC", retry=True, ttl_ms=10_000, wait_ms=2000)
     first = await one("once", job, b"t")
     await asyncio.sleep(0.7)  # more than the part of the TTL that needs no top-up
     assert (await two("once", job, b"t")).token == first.token
 
 
+@pytest.mark.parametrize(
+    ("fields", "line"),
+    [
+        ({"every_ms": 2 * HOUR_MS}, 'add "timezone": "UTC"'),
+        ({"every_ms": 30 * 24 * HOUR_MS}, 'with "schedule": "@monthly"'),
+        ({"schedule": "0 6 8-14 * 2", "timezone": "UTC"}, 'write "schedule": "0 6 * * tue#2"'),
+        ({"schedule": "TZ=Asia/Tokyo 0 6 * * *"}, '"schedule": "0 6 * * *", "timezone": "Asia/Tokyo"'),
+    ],
+)
+async def test_rejected_job_is_shown_the_fields_to_send(one, fields, line):
+    with pytest.raises(InvalidArgument) as caught:
+        await one("once", op.Once(name="rejected", **fields))
+    assert line in str(caught.value)
+
+
 async def test_simultaneous_copies_of_a_job_start_it_once_and_keep_its_lock(one, two):
-    job = op.Once(name="copies", every_ms=8000 * HOUR_MS)
+    job = op.Once(name="copies", every_ms=8000 * HOUR_MS, timezone="UTC")
     results = await asyncio.gather(one("once", job, b"j"), two("once", job, b"j"), return_exceptions=True)
     [run] = [each for each in results if not isinstance(each, NotDue)]
     for send in (one, two):
@@ -101,7 +116,7 @@ async def test_job_starts_if_its_mark_is_accepted_after_the_lease_and_the_timeou
             send(transport, kind, group, request, body)
 
     monkeypatch.setattr(LocalTransport, "send", delay_mark)
-    job = op.Once(name="late", every_ms=8000 * HOUR_MS, ttl_ms=2000, wait_ms=60_000)
+    job = op.Once(name="late", every_ms=8000 * HOUR_MS, timezone="UTC", ttl_ms=2000, wait_ms=60_000)
     run = await one("once", job, b"l")
     assert (await two("check", Check(lock_id=run.lock_id))).held
     with pytest.raises(NotDue):

@@ -65,7 +65,7 @@ def test_semaphores_sessions_and_sets_take_names_from_the_call(client):
 
 
 def test_job_runs_once_for_each_name(client):
-    daily = client.once(lambda customer: customer, every=86400)
+    daily = client.once(lambda customer: customer, every=86400, timezone="UTC")
     bill = daily(lambda customer: client.check(customer, daily.token))
     assert [bill("a"), bill("b"), bill("a")] == [True, True, None]
 

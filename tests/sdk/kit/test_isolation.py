@@ -131,7 +131,7 @@ def connections_to(cluster: LocalCluster) -> int:
 @pytest.mark.long
 def test_connected_client_is_cut_off_for_the_simulation_and_returns_afterwards(real: LocalCluster) -> None:
     with holdfast.sync.connect(real.url, real.api_key) as client:
-        job = client.once("invoices", every=86400)(lambda: "sent")
+        job = client.once("invoices", every=86400, timezone="UTC")(lambda: "sent")
         with SyncSimulation():
             assert connections_to(real) == 0
             assert job() == "sent"
@@ -248,7 +248,7 @@ def test_agent_started_by_a_test_is_used_and_a_cached_client_follows_each_new_te
 MIXED = """
 import holdfast.sync
 client = holdfast.sync.connect(lazy=True)
-job = client.once("mixed", every=86400)(lambda: "sent")
+job = client.once("mixed", every=86400, timezone="UTC")(lambda: "sent")
 
 def test_real():
     assert job() == "sent"

@@ -15,7 +15,7 @@ LOCKS = {
 RECIPES = {
     "lock_all": lambda client, wait=0: client.lock_all(["a", "b"], wait=wait),
     "claim_any": lambda client, wait=0: client.claim_any(["a"], wait=wait),
-    "once": lambda client, wait=0: client.once("a", every=86400, retry=True, wait=wait),
+    "once": lambda client, wait=0: client.once("a", every=86400, timezone="UTC", retry=True, wait=wait),
     "campaign": lambda client, wait=0: client.election("a").campaign(wait=wait, handle_sigterm=False),
 }
 KINDS = LOCKS | RECIPES

@@ -95,8 +95,12 @@ def test_lock_command_supports_periodic_jobs_with_retries_and_tree_locks() -> No
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         return result.returncode, result.stdout + result.stderr
 
-    assert [lock("a --once-per 8000h", code) for code in (3, 0)] == [(3, "ran"), (0, "")]
-    assert [lock("b --once-per 8000h --retry", code) for code in (3, 0, 0)] == [(3, "ran"), (0, "ran"), (0, "")]
+    assert [lock("a --once-per 8000h --timezone UTC", code) for code in (3, 0)] == [(3, "ran"), (0, "")]
+    assert [lock("b --once-per 8000h --timezone UTC --retry", code) for code in (3, 0, 0)] == [
+        (3, "ran"),
+        (0, "ran"),
+        (0, ""),
+    ]
     assert "needs --once-per" in lock("a --retry")[1]
     with holdfast.sync.connect() as client, client.lock("{t}", tree=True):
         assert lock("{t}/a --tree --wait 0")[0] == 75

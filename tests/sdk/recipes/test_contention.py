@@ -116,7 +116,7 @@ async def test_each_job_runs_once_although_the_router_is_killed_while_hosts_race
     async def host(client: Client) -> None:
         for job in jobs:
             with contextlib.suppress(holdfast.NotDue):
-                async with client.once(job, every=YEAR_S, retry=retry, ttl=TTL_S) as run:
+                async with client.once(job, every=YEAR_S, timezone="UTC", retry=retry, ttl=TTL_S) as run:
                     runs.append((job, run.window))
                     if len(runs) % (ORDERS // 3) == ORDERS // 6:
                         async with restarting:

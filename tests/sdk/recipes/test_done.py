@@ -17,7 +17,7 @@ from .wire import in_use
 RECORDS = {Kind.FINISH, Kind.WITHDRAW, Kind.MARK}
 WORK = {
     "claim": lambda client: client.claim_any(prefix="{q}/", ttl=20),
-    "run": lambda client: client.once("{q}/1", every=86400, retry=True, ttl=20),
+    "run": lambda client: client.once("{q}/1", every=86400, timezone="UTC", retry=True, ttl=20),
 }
 
 

@@ -130,7 +130,7 @@ async def test_decorator_skips_its_own_job_but_propagates_a_not_due_error_from_a
 
 async def test_window_length_is_accepted_only_within_limits(client: Client) -> None:
     for every in (EVERY_S_MIN, EVERY_S_MAX):
-        async with client.once(f"job/{every}", every=every) as run:
+        async with client.once(f"job/{every}", every=every, timezone="UTC") as run:
             assert run.held
     for every in (EVERY_S_MIN - 0.001, EVERY_S_MAX + 1, math.nan):
         with pytest.raises(holdfast.InvalidArgument, match="every must be"):
@@ -142,7 +142,7 @@ async def test_window_length_is_accepted_only_within_limits(client: Client) -> N
 async def test_record_of_a_run_outlasts_its_window_even_if_the_groups_clock_is_fast(
     client: Client, days: int, retry: bool
 ) -> None:
-    async with client.once("job", every=days * 86400, retry=retry):
+    async with client.once("job", every=days * 86400, timezone="UTC", retry=retry):
         pass
     [mark] = (await client.get("job")).marks
     assert mark.remaining is not None

@@ -13,6 +13,9 @@ from holdfast_common.protocol.limits import CLIENT_IDLE_MS
 
 from .wire import Wire, in_use
 
+# Plain windows have their own steps, and the longest outages here need windows of more than an hour.
+pytestmark = pytest.mark.usefixtures("long_plain_periods")
+
 DAY = 86400
 FORGOTTEN = CLIENT_IDLE_MS / 1000 + 60
 JOBS = {"plain": {}, "retry": {"retry": True}, "offset": {"offset": DAY - 60}}

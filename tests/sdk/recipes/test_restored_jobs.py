@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,8 +19,10 @@ JOBS = [
     {"schedule": "0 6 * * *", "timezone": "Europe/Berlin"},
     {"schedule": "0 6 * * *", "timezone": "Europe/Berlin", "tolerance": 600},
     {"every": DAY, "timezone": "Europe/Berlin", "offset": 6 * HOUR, "tolerance": 30},
+    {"every": DAY, "timezone": "UTC"},
     {"every": DAY},
 ]
+pytestmark = pytest.mark.usefixtures("long_plain_periods")
 
 
 def restore(sim: SyncSimulation) -> None:
@@ -56,11 +57,9 @@ def test_job_with_retry_runs_just_after_a_restore(job: dict, seconds: int) -> No
     assert runs_after_restore(SIX - seconds, [SIX, SIX + 1, SIX + DAY], **job, retry=True) == [True, False, True]
 
 
-def test_skipped_call_on_the_day_of_a_clock_change_keeps_the_success_in_the_backup(monkeypatch) -> None:
-    change = at("2030-03-31 01:00", "UTC")
-    monkeypatch.setattr("time.localtime", lambda seconds: SimpleNamespace(tm_gmtoff=HOUR * (seconds >= change)))
+def test_skipped_call_after_a_restore_keeps_the_success_in_the_backup() -> None:
     with SyncSimulation(start=datetime(2030, 3, 31, tzinfo=UTC)) as sim, holdfast.sync.connect() as client:
-        job = client.once("job", every=DAY, retry=True)(lambda: True)
+        job = client.once("job", every=DAY, timezone="UTC", retry=True)(lambda: True)
         assert job()
         sim.advance(2 * HOUR)
         restore(sim)

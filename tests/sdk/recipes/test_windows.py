@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
+import re
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -80,7 +82,7 @@ def test_record_of_a_run_outlasts_a_day_of_25_hours() -> None:
 
 def test_record_of_a_run_outlasts_a_window_that_began_with_a_long_tolerance() -> None:
     times = [at(time, "UTC") for time in ("2030-01-01 12:00", "2030-01-01 12:01", "2030-01-02 11:59")]
-    assert runs(times, every=DAY, tolerance=DAY / 2) == [True, False, False]
+    assert runs(times, every=DAY, timezone="UTC", tolerance=DAY / 2) == [True, False, False]
 
 
 @pytest.mark.parametrize("every", [900, HOUR])
@@ -124,6 +126,7 @@ def test_week_with_an_offset_of_four_days_begins_on_monday() -> None:
 @pytest.mark.parametrize("retry", [False, True])
 @pytest.mark.parametrize("time", mostly_long(["00:00", "01:30", "09:00", "21:00"]))
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "UTC"])
+@pytest.mark.usefixtures("long_plain_periods")
 def test_hosts_with_and_without_the_time_zone_run_a_job_once_a_day(zone: str, time: str, retry: bool) -> None:
     old = {"every": DAY, "retry": retry}
     new = old | {"timezone": zone, "tolerance": 30}
@@ -136,6 +139,7 @@ def test_hosts_with_and_without_the_time_zone_run_a_job_once_a_day(zone: str, ti
     assert [window is not None for window in windows(*calls)] == [True, False] * len(orders)
 
 
+@pytest.mark.usefixtures("long_plain_periods")
 async def test_waiting_host_with_time_zone_sees_run_of_host_without_time_zone(
     sim: Simulation, client: Client, other: Client
 ) -> None:
@@ -146,6 +150,65 @@ async def test_waiting_host_with_time_zone_sees_run_of_host_without_time_zone(
     await run.done()
     with pytest.raises(holdfast.NotDue):
         await waiting
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@pytest.mark.parametrize(
+    "old",
+    [
+        {"every": DAY},
+        {"every": DAY, "tolerance": 30},
+        {"every": DAY, "tolerance": DAY / 2},
+        {"every": DAY, "offset": 6 * HOUR},
+        {"every": DAY, "offset": DAY - 10, "tolerance": 600},
+        {"every": HOUR + 1},
+        {"every": 7 * DAY, "offset": 4 * DAY, "tolerance": 30},
+        {"every": 366 * DAY},
+    ],
+    ids=str,
+)
+def test_job_takes_the_line_in_the_error_one_host_at_a_time_and_keeps_every_window(
+    old: dict[str, Any], retry: bool, request: pytest.FixtureRequest
+) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match="more than an hour needs the timezone") as caught:
+        windows((at("2030-01-01"), old))
+    old = old | {"retry": retry}
+    new = old | dict(re.findall(r'add (\w+)="(.*)"$', str(caught.value)))
+    request.getfixturevalue("long_plain_periods")
+
+    rng, every, tolerance = random.Random(str(old)), old["every"], old.get("tolerance", 0)
+    first = at("2030-03-25") // every * every + old.get("offset", 0)
+    # Calls come at both ends of each window, at its start and in between, from either kind of host.
+    moments = (0, 0.001, tolerance, tolerance + 0.001, tolerance + 11, every / 2, every - 1)
+    calls, expected = [], []
+    for number, hosts in enumerate([(old, new, old), (new, old, new), (old, old, new), (new, new, old)] * 5):
+        start = first + number * every
+        calls += zip(sorted(start - tolerance + rng.choice(moments) for _ in hosts), hosts, strict=True)
+        expected += [start, None, None]
+    assert windows(*calls) == expected
+
+
+@pytest.mark.parametrize("arguments", [{}, {"offset": 60}, {"tolerance": 30}])
+async def test_only_a_period_of_more_than_an_hour_needs_a_time_zone(client: Client, arguments: dict) -> None:
+    client.once("job", every=HOUR, **arguments)
+    for name in ("job", lambda: "job"):
+        with pytest.raises(holdfast.InvalidArgument, match=r'add timezone="UTC"$'):
+            client.once(name, every=HOUR + 0.001, **arguments)
+
+
+@pytest.mark.parametrize("zone", [None, "UTC"])
+@pytest.mark.parametrize("every", [30 * DAY, timedelta(days=31)])
+async def test_period_of_a_month_is_rejected(client: Client, every: Any, zone: str | None) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match='schedule="@monthly"') as caught:
+        client.once("job", every=every, timezone=zone)
+    assert "UTC" not in str(caught.value)  # No line keeps these windows.
+    for days in (28, 29, 32):
+        client.once("job", every=days * DAY, timezone="UTC")
+
+
+async def test_time_zone_that_go_calls_local_is_explained(client: Client) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match="Go calls the zone of any host Local"):
+        client.once("job", every=60, timezone="Local")
 
 
 async def test_hosts_whose_clocks_differ_run_a_decorated_job_once_in_each_window(sim: Simulation) -> None:

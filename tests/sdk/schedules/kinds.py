@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
-# Jobs import these on first use. A thread that is held up in an import would block the others outside the schedule.
-import holdfast._client.recipes.summer_time
+# Jobs import this on first use. A thread that is held up in an import would block the others outside the schedule.
 import holdfast._steps.window_arguments  # noqa: F401
 
 YEAR_S = 365 * 86400
@@ -32,7 +31,7 @@ def _set(client, name, **options):
 
 
 def _once(client, name, **options):
-    return client.once(name, every=YEAR_S, retry=True, **options)
+    return client.once(name, every=YEAR_S, timezone="UTC", retry=True, **options)
 
 
 def _claim(client, name, **options):

@@ -24,6 +24,7 @@ from tests.support.seeds import unique_text
 from .conftest import client_of
 
 YEAR_MS = 366 * 86_400_000
+YEARLY = {"every_ms": YEAR_MS, "timezone": "UTC"}
 POLL_S = 0.06  # This stays within the rate limit of administration requests.
 PATIENCE_S = 20
 RPCS = {
@@ -171,14 +172,14 @@ async def waiters_reach(sdk, name, count):
 
 
 async def test_job_started_by_many_callers_at_once_runs_once_and_the_sdk_skips_it(call, sdk, name):
-    tries = await asyncio.gather(*(call("once", name=name, every_ms=YEAR_MS) for _ in range(8)), return_exceptions=True)
+    tries = await asyncio.gather(*(call("once", name=name, **YEARLY) for _ in range(8)), return_exceptions=True)
     [run] = [each for each in tries if isinstance(each, dict)]
     assert {str(each) for each in tries if each is not run} == {"not-due"}
     assert run["window_ms"] == int(time.time() * 1000) // YEAR_MS * YEAR_MS
     await call("done", receipt=run["receipt"])
     assert not (await sdk.get(name)).holders
-    assert (await refused("not-due", call("once", name=name, every_ms=YEAR_MS)))["running"] == "false"
-    assert not await sdk.once(name, every=YEAR_MS / 1000).acquire(blocking=False)
+    assert (await refused("not-due", call("once", name=name, **YEARLY)))["running"] == "false"
+    assert not await sdk.once(name, every=YEAR_MS / 1000, timezone="UTC").acquire(blocking=False)
 
 
 async def test_job_with_a_schedule_runs_once_for_its_latest_time_and_the_sdk_skips_it(call, sdk, name):
@@ -189,6 +190,12 @@ async def test_job_with_a_schedule_runs_once_for_its_latest_time_and_the_sdk_ski
     await call("done", receipt=run["receipt"])
     await refused("not-due", call("once", name=name, **job))
     assert not await sdk.once(name, **job).acquire(blocking=False)
+
+
+async def test_job_counts_weekdays_as_cron_does(call, name):
+    run = await call("once", name=name, schedule="0 0 * * 5", timezone="UTC")
+    assert time.strftime("%a", time.gmtime(run["window_ms"] // 1000)) == "Fri"
+    await call("done", receipt=run["receipt"])
 
 
 async def test_job_with_retry_runs_again_until_its_success_is_recorded(call, name):
@@ -259,7 +266,7 @@ async def test_tree_lock_excludes_its_folder_and_its_files(call, sdk, name):
     await call("acquire", name=f"{folder}/a", tree=True, mode="shared")
 
 
-@pytest.mark.parametrize(("recipe", "fields"), [("campaign", {}), ("once", {"every_ms": YEAR_MS, "retry": True})])
+@pytest.mark.parametrize(("recipe", "fields"), [("campaign", {}), ("once", {**YEARLY, "retry": True})])
 async def test_repeated_request_gets_the_same_grant(call, name, recipe, fields):
     first = await call(recipe, name=name, request_id=name, **fields)
     assert (await call(recipe, name=name, request_id=name, **fields))["token"] == first["token"]
@@ -292,7 +299,7 @@ async def test_caller_that_leaves_while_waiting_gets_no_lock(connect, operator, 
         await until(is_reached, PATIENCE_S, interval_s=POLL_S)
 
     call = connect((await operator.create_tenant(name)).api_key)
-    fields = {"campaign": {"name": "a"}, "once": {"name": "a", "every_ms": YEAR_MS}, "claim": {"names": ["a"]}}
+    fields = {"campaign": {"name": "a"}, "once": {"name": "a", **YEARLY}, "claim": {"names": ["a"]}}
     held = await call("acquire", name="a", ttl_ms=600_000)
     waiting = asyncio.ensure_future(call(recipe, wait_ms=300_000, **fields[recipe]))
     await waiters_are(1)
@@ -311,6 +318,9 @@ async def test_caller_that_leaves_while_waiting_gets_no_lock(connect, operator, 
         ("invalid-argument", "once", {"name": "a", "schedule": "@daily"}),
         ("invalid-argument", "once", {"name": "a", "schedule": "0 0 30 2 *", "timezone": "UTC"}),
         ("invalid-argument", "once", {"name": "a", "schedule": "@daily", "timezone": "UTC", "every_ms": 1000}),
+        ("invalid-argument", "once", {"name": "a", "schedule": "0 0 1,15 * fri", "timezone": "UTC"}),
+        ("invalid-argument", "once", {"name": "a", "every_ms": 3_600_001}),
+        ("invalid-argument", "once", {"name": "a", "every_ms": 30 * 86_400_000, "timezone": "UTC"}),
         ("invalid-argument", "claim", {}),
         ("invalid-argument", "claim", {"prefix": "a"}),
         ("invalid-argument", "claim", {"prefix": "a/", "names": ["a/1"]}),
@@ -330,7 +340,7 @@ async def test_role_prefix_and_tenant_limit_every_recipe(connect, operator, name
     owner = connect((await operator.create_tenant(name)).api_key)
     reader = connect((await operator.create_key(name, role="read")).api_key)
     confined = connect((await operator.create_key(name, prefix="mine/")).api_key)
-    run = await owner("once", name="job", every_ms=YEAR_MS, retry=True)
+    run = await owner("once", name="job", **YEARLY, retry=True)
     changes = [
         ("once", {"name": "a", "every_ms": 1000}),
         ("offer", {"names": ["mine/1", "a/1"]}),
@@ -390,7 +400,7 @@ async def test_repeated_claim_and_done_get_their_first_responses(cluster, name):
 @pytest.mark.parametrize("recipe", ["once", "claim"])
 async def test_resumable_grant_survives_a_release_without_its_secret_until_it_is_done(cluster, sdk, name, recipe):
     call = Http(cluster, cluster.api_key)
-    fields = {"name": name, "every_ms": YEAR_MS, "retry": True} if recipe == "once" else {"names": [name]}
+    fields = {"name": name, **YEARLY, "retry": True} if recipe == "once" else {"names": [name]}
     grant = await call(recipe, resumable=True, **fields)
     proof = {"lock_id": grant["lock_id"], "secret": grant["secret"]}
     async with call.client.stream("POST", "/v1/hold/resume", json=proof) as stream:

@@ -53,7 +53,8 @@ class Shop:
         self.http = stack.enter_context(httpx.Client(verify=self.trusting, timeout=30))
         key = self._new_key("tenant", "create", "shop")
         self.key = self._new_key("key", "create", "prometheus", "--tenant", "shop", "--role", "read")
-        for path, body in (("once", {"name": "report", "every_ms": 86_400_000}), ("offer", {"names": ["{orders}/1"]})):
+        job = {"name": "report", "every_ms": 86_400_000, "timezone": "UTC"}
+        for path, body in (("once", job), ("offer", {"names": ["{orders}/1"]})):
             headers = {"Authorization": f"Bearer {key}"}
             self.http.post(f"{cluster.http_url}/v1/{path}", json=body, headers=headers).raise_for_status()
         self._stop = threading.Event()

@@ -28,7 +28,7 @@ watched, connections = holdfast.sync.connect(lazy=True), queue.SimpleQueue()
 watched.on_connection(connections.put)
 
 
-@holdfast.sync.connect(lazy=True).once("invoices", every=86400)
+@holdfast.sync.connect(lazy=True).once("invoices", every=86400, timezone="UTC")
 def send_invoices():
     return "sent"
 
@@ -55,7 +55,7 @@ class Service:
             self.session = self.client.session()
             self.session_lock = self.session.lock("task session lock")
             self.election = self.client.election("task election")
-            self.report = self.client.once("report", every=86400)(self._report)
+            self.report = self.client.once("report", every=86400, timezone="UTC")(self._report)
         return self
 
     async def _report(self):

@@ -132,7 +132,12 @@ async def test_signal_while_waiting_leaves_queue(
 
 @pytest.mark.parametrize(
     ("options", "begins_s"),
-    [("", 0), ("--offset 1h30m", 5400), ("--timezone Asia/Kolkata", 66_600), ("--tolerance 12h", 0)],
+    [
+        ("--timezone UTC", 0),
+        ("--timezone UTC --offset 1h30m", 5400),
+        ("--timezone Asia/Kolkata", 66_600),
+        ("--timezone UTC --tolerance 12h", 0),
+    ],
 )
 def test_once_a_day_window_follows_its_options(
     settings: dict[str, str], name: str, options: str, begins_s: int
@@ -144,6 +149,13 @@ def test_once_a_day_window_follows_its_options(
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) % 86_400 == begins_s
     assert before - 86_400 < int(done.stdout) - early_s <= time.time()
+
+
+def test_command_counts_weekdays_as_cron_does(settings: dict[str, str], name: str) -> None:
+    options = ["--schedule", "0 0 * * 5", "--timezone", "UTC"]
+    done = holdfast("lock", name, *options, "--", "sh", "-c", "echo $HOLDFAST_LOCK_WINDOW", environment=settings)
+    assert done.returncode == 0, done.stderr
+    assert time.strftime("%a", time.gmtime(int(done.stdout))) == "Fri"
 
 
 def test_command_with_a_schedule_runs_once_for_its_latest_time(settings: dict[str, str], name: str) -> None:
@@ -166,7 +178,10 @@ def test_command_that_cannot_start_leaves_its_window_unused(
         (tmp_path / file).write_text(text)
         (tmp_path / file).chmod(mode)
     commands = ["ehco", *(str(tmp_path / file) for file in ("", *scripts)), "echo"]
-    runs = [holdfast("lock", name, "--once-per", "366d", "--", each, "ran", environment=settings) for each in commands]
+    runs = [
+        holdfast("lock", name, "--once-per", "366d", "--timezone", "UTC", "--", each, "ran", environment=settings)
+        for each in commands
+    ]
     assert [run.returncode for run in runs] == [127, 126, 126, 127, 127, 0]
     assert runs[-1].stdout == "ran\n"
 
@@ -253,7 +268,7 @@ async def test_get_list_and_check_report_lock_state(settings: dict[str, str], na
 
 
 async def test_window_of_a_job_is_shown_as_a_time(settings: dict[str, str], name: str, client: sdk.Client) -> None:
-    async with client.once(name, every=365 * 86400, retry=True) as job:
+    async with client.once(name, every=365 * 86400, timezone="UTC", retry=True) as job:
         assert "window unused" in (await run("get", name, settings=settings)).stdout
         await job.record_success()
         (mark,) = (await client.get(name)).marks
@@ -330,6 +345,10 @@ async def test_break_frees_lock_for_next_holder(settings: dict[str, str], name: 
         (["lock", "a", "--once-per", "1h", "--tolerance", "1h", "--", "true"], "tolerance"),
         (["lock", "a", "--schedule", "@daily", "--", "true"], "--timezone"),
         (["lock", "a", "--schedule", "0 24 * * *", "--timezone", "UTC", "--", "true"], "hour"),
+        (["lock", "a", "--once-per", "61m", "--", "true"], "add --timezone UTC"),
+        (["lock", "a", "--once-per", "30d", "--timezone", "UTC", "--", "true"], "--schedule @monthly"),
+        (["lock", "a", "--schedule", "0 6 1-7 * 1", "--timezone", "UTC", "--", "true"], "--schedule '0 6 * * mon#1'"),
+        (["lock", "a", "--schedule", "CRON_TZ=UTC 0 6 * * *", "--", "true"], "--schedule '0 6 * * *' --timezone UTC"),
         (["lock", "a"], "CMD"),
         (["lock", "a", "ls", "-l"], "holdfast lock a -- ls -l"),
         (["lock", "--ttl", "5s", "a", "--shared", "grep", "--wait", "5s"], "--ttl 5s a --shared -- grep --wait 5s"),

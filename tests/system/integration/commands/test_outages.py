@@ -16,7 +16,12 @@ from tests.system.integration.running import HOLDFAST
 pytestmark = pytest.mark.long
 
 RUN = ("--", "true")
-FORMS = [("lock", *RUN), ("steal", *RUN), ("lock", "--once-per", "366d", *RUN), ("acquire", "--ttl", "1m")]
+FORMS = [
+    ("lock", *RUN),
+    ("steal", *RUN),
+    ("lock", "--once-per", "366d", "--timezone", "UTC", *RUN),
+    ("acquire", "--ttl", "1m"),
+]
 
 
 @pytest.mark.parametrize("through_agent", [False, True])

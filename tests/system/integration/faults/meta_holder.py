@@ -21,7 +21,9 @@ async def main(prefix: str) -> None:
         shared = await stack.enter_async_context(session.lock(f"{prefix}/session"))
         has_recipes = hasattr(client, "once")
         if has_recipes:
-            await stack.enter_async_context(client.once(f"{prefix}/once", every=86400, retry=True, ttl=TTL_S))
+            await stack.enter_async_context(
+                client.once(f"{prefix}/once", every=86400, timezone="UTC", retry=True, ttl=TTL_S)
+            )
             await client.offer(f"{prefix}/items/1")
             claim = await stack.enter_async_context(client.claim_any(prefix=f"{prefix}/items/", ttl=TTL_S))
             leadership = await stack.enter_async_context(client.election(f"{prefix}/leader", ttl=TTL_S).campaign("a"))

@@ -107,6 +107,7 @@ def test_systemd_timer_fires_on_schedule_and_runs_once_on_two_hosts(installed, v
         path.write_text(unit)
     assert output_of(["systemd-analyze", "verify", *units], None) == ""
 
+    assert "\nAccuracySec=1s\n" in TIMER
     calendar = re.search("OnCalendar=(.*)", TIMER)[1]
     options = [f"--base-time=@{START.timestamp():.0f}", f"--iterations={RUNS}"]
     shown = output_of(["systemd-analyze", "calendar", *options, calendar], {"TZ": "UTC"})
