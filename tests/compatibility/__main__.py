@@ -41,7 +41,10 @@ EXAMPLE_TESTS = (
 )
 CURRENT_HELPERS: tuple[str, ...] = ()
 """The release's versions of these files import private names that have changed, so the checkout's replace them."""
-UPGRADE_STEPS: tuple[tuple[str, str, str], ...] = ()
+UPGRADE_STEPS: tuple[tuple[str, str, str], ...] = (
+    # A period of more than an hour needs a time zone.
+    ("docs/guide/test-kit.md", "every=86400)", 'every=86400, timezone="UTC")'),
+)
 """The changes that the changelog requires of the release's examples: a page, its text and the replacement."""
 
 
