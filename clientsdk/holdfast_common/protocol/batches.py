@@ -171,9 +171,14 @@ def chosen_ms_of(registration: Options) -> int:
     return registration.limit
 
 
-def window_options(period_ms: int) -> Options:
+def window_options(period_ms: int, run_window_ms: int = 0) -> Options:
     """Build the options of the MARK that starts a job's window."""
-    return Options(limit=period_ms)
+    return Options(mode=run_window_ms, limit=period_ms)
+
+
+def run_window_ms_of(options: Options) -> int:
+    """Return the start of the window for which a MARK's caller runs the job, 0 if it gives none, or ``NO_RUN``."""
+    return options.mode
 
 
 def period_ms_of(options: Options) -> int:

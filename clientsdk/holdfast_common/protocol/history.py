@@ -127,8 +127,15 @@ class RecordKind(enum.IntEnum):
     HOURLY_USAGE = 6
     EVENT = 7
     """An event of the cluster. Its tenant is the operator."""
+    RUN = 8
+    """A run of a job that has neither failed nor been lost (level 11 and later)."""
+    FAILED_RUN = 9
+    """A run that has failed or been lost (level 11 and later)."""
     CLUSTER_STATE = 20
     """The last observation of the cluster, with which a courier continues the events. Only the newest matters."""
+
+
+RUN_KINDS: Final = (RecordKind.RUN, RecordKind.FAILED_RUN)
 
 
 class Record(Struct, array_like=True, frozen=True, gc=False):

@@ -347,6 +347,8 @@ SHORT_ID_CHARS: Final = 8
 HISTORY_TRACES_MAX: Final = 20
 HISTORY_RECORDS_MAX: Final = 200
 """The number of a tenant's records of one kind in one report: for traces, and for all other kinds."""
+HISTORY_RUNS_MAX: Final = 500
+"""The number of a job's failed or lost runs that a recorder keeps, and the number of its other runs."""
 HISTORY_CONTENDED_MAX: Final = 20
 HISTORY_CONTENDED_BYTES_MAX: Final = 1024
 """The number and the total size of the contended names in one point. A query returns as many names."""

@@ -73,6 +73,12 @@ def unpack_process(packed: bytes | str) -> ProcessInfo | None:
     return _unpack(packed if isinstance(packed, str) else packed.decode(errors="replace"))
 
 
+def host_of(sender: str, packed: bytes | str) -> str:
+    """Return the host of a packed process, or else the address in ``sender``, where it follows the id of an API key."""
+    process = unpack_process(packed)
+    return process.host if process and process.host else sender.partition(" ")[2]
+
+
 @lru_cache(maxsize=1024)  # The search for secrets is slow, and a process usually appears in many rows.
 def _unpack(packed: str) -> ProcessInfo | None:
     fields = packed.split("\t")

@@ -28,6 +28,8 @@ class RunOutcome(enum.IntEnum):
 
 ONLY_TROUBLED: Final = 1
 """A flag in the token column of a JOBS: list only the jobs that are overdue, or whose last run failed or was lost."""
+NO_RUN: Final = -1
+"""The window that a skipped call states in a MARK, which then changes only the job's period (level 11 and later)."""
 GRACE_MS_MAX: Final = 300_000
 """The time by which a run may be late before its job is overdue. A job with a shorter period gets one period."""
 
@@ -35,6 +37,15 @@ GRACE_MS_MAX: Final = 300_000
 def overdue_after_ms(period_ms: int) -> int:
     """Return the time from the start of a job's latest run until the job becomes overdue."""
     return period_ms + min(period_ms, GRACE_MS_MAX)
+
+
+def window_of_mark(mark_ms: int) -> int:
+    """Return the start of the window that a mark records, or 0 if it records the time of a call.
+
+    Clients store a window's start as a whole second or 1 ms more, and avoid those values for the time of a call. The
+    rule decides what a log entry does, so it never changes.
+    """
+    return mark_ms - mark_ms % 1000 if mark_ms % 1000 <= 1 else 0
 
 
 # Sent by position, also between releases. Only append fields, each with a default.
@@ -49,6 +60,8 @@ class JobView(Struct, array_like=True, gc=False):
     """The time since the current or last run started, or None if the group has not seen one."""
     ended_ago_ms: int | None
     """The time since the last run with an outcome ended."""
+    window_ms: int = 0
+    """The start of the window of the current or last run, or 0 if it is unknown, as it is below level 11."""
 
 
 # Sent by position, also between releases. Only append fields, each with a default.

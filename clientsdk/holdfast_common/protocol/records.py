@@ -1,4 +1,4 @@
-"""The bodies of the history's records of losses, timeouts and traces (``docs/internals/history.md``).
+"""The bodies of the history's records of losses, timeouts, runs and traces (``docs/internals/history.md``).
 
 Recorders store them by position, so later releases may only append fields with defaults.
 """
@@ -45,6 +45,19 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     trace_id: str = ""
     group: int = 0
     """The group in which a hold was lost. Records of 0.7.0 lack it."""
+
+
+class StoredRun(Struct, array_like=True, frozen=True, gc=False):
+    """The body of a RUN or a FAILED_RUN. The record has the end of the run as its time."""
+
+    outcome: str
+    took_ms: int
+    window_ms: int
+    """The start of the run's window, or 0 if it is unknown."""
+    host: str
+    holder: Party
+    token: int
+    detail: str
 
 
 class StoredSpan(Struct, array_like=True, frozen=True, gc=False):
@@ -111,6 +124,12 @@ def key_of_name(name: str) -> str:
     return blake2b(name.encode(), digest_size=12).hexdigest()
 
 
+def key_of_job(tenant: int, name: str) -> str:
+    """Return the key of a job's runs. It includes the tenant, because many tenants have jobs of the same name."""
+    return key_of_name(f"{tenant}\n{name}")
+
+
 decode_incident = decoder(Incident)
+decode_stored_run = decoder(StoredRun)
 decode_stored_trace = decoder(StoredTrace)
 decode_adopt_wait = decoder(AdoptWait)

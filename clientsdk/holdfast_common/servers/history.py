@@ -139,10 +139,10 @@ class Outbox:
         """
         count = len(self._records.get(tenant, {}).get(kind, ()))
         size = self._tenant_bytes.get(tenant, 0)
-        # A tenant may not take more than half of the remaining memory, so some remains for the others.
-        if count + reserve < (HISTORY_TRACES_MAX if kind in _TRACES else HISTORY_RECORDS_MAX) and (
-            size < HISTORY_QUEUE_BYTES - self._record_bytes
-        ):
+        # A tenant may not take more than half of the remaining memory, so some remains for the others. Successful runs
+        # leave half of all memory to the records of what went wrong.
+        room = HISTORY_QUEUE_BYTES // (2 if kind == RecordKind.RUN else 1) - self._record_bytes
+        if count + reserve < (HISTORY_TRACES_MAX if kind in _TRACES else HISTORY_RECORDS_MAX) and size < room:
             return True
         self._count_dropped(tenant, kind)
         return False
@@ -179,11 +179,14 @@ class Outbox:
         self._from_ms, self._points, self._dropped, self._step_ms = to_ms + self._step_ms, {}, {}, 0
 
     def _take_records(self) -> list[Record]:
-        """Return the records that fit into a report. Tenants take turns, and so do the kinds of each tenant."""
+        """Return the records that fit into a report. Tenants take turns, and so do the kinds of each tenant.
+
+        Successful runs come last, because thousands of tenants may have one in the same round.
+        """
         by_tenant = [_in_turns(kinds[kind] for kind in sorted(kinds)) for kinds in self._records.values()]
         self._records, self._tenant_bytes, self._record_bytes = {}, {}, 0
         taken, room = [], HISTORY_RECORD_BYTES
-        for record in _in_turns(by_tenant):
+        for record in sorted(_in_turns(by_tenant), key=lambda each: each.kind == RecordKind.RUN):
             if _size_of(record) <= room:
                 taken.append(record)
                 room -= _size_of(record)

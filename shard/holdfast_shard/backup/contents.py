@@ -32,7 +32,7 @@ from holdfast_shard.machine.snapshots.writer import CHUNK_ROWS
 from holdfast_shard.machine.table.rows import OFFER, WINDOW
 
 from ..machine import META_GROUP, MetaMachine
-from ..machine.move_records import MovedJob, MovedKey, MovedMark, MoveState, decode_import
+from ..machine.move_records import MovedJob, MovedKey, MovedMark, MovedTimedJob, MoveState, decode_import
 from ..machine.records import LAPSED
 from .decoding import decode_chunk, decode_locks, decoding, read_globals
 from .file import Backup, Part
@@ -262,6 +262,7 @@ class GroupMarks:
                 until = self.clock + row.remaining_ms if row.remaining_ms else 0
                 order = order_offsets[row.tenant] + position if row.kind == OFFER else 0
                 mark = MarkRow(row.kind, row.value, until, order, row.job if isinstance(row, MovedJob) else None)
+                mark.times = row.times if isinstance(row, MovedTimedJob) else None
                 rows.append(_restored_row(row.tenant, row.name, (mark,), []))
         return rows
 

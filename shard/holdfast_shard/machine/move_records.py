@@ -25,7 +25,7 @@ from holdfast_common.protocol.limits import (
     TOKEN_MAX,
 )
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType
-from holdfast_shard.machine.records import LAPSED, Job
+from holdfast_shard.machine.records import LAPSED, Job, RunTimes
 
 MoveNumber = Annotated[int, Meta(ge=1, lt=1 << 62)]
 TenantNumber = Annotated[int, Meta(ge=1)]
@@ -65,6 +65,12 @@ class MovedJob(MovedMark, frozen=True, tag=4):
     job: Job | None
 
 
+class MovedTimedJob(MovedJob, frozen=True, tag=5):
+    """A job with the times of its runs (level 11 and later)."""
+
+    times: RunTimes
+
+
 class MovedRequest(_Tagged, frozen=True, tag=2):
     """The record of a request id (``PastRequest``), with its age instead of a time on the source's clock."""
 
@@ -94,7 +100,7 @@ class MovedKey(_Tagged, frozen=True, tag=3):
     """The reason and text with which the key was revoked."""
 
 
-MovedRow = MovedCounter | MovedMark | MovedJob | MovedRequest | MovedKey
+MovedRow = MovedCounter | MovedMark | MovedJob | MovedTimedJob | MovedRequest | MovedKey
 
 
 class PauseSlots(_Tagged, frozen=True, tag="pause"):

@@ -85,6 +85,17 @@ class Job(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown
     """The outcome of the current run if its lock is released without a report."""
 
 
+class RunTimes(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The times that complete a :class:`Job` (level 11 and later). A window is a Unix time, or 0 if it is unknown."""
+
+    last_window_ms: _Count
+    """The window of the last run that has ended."""
+    started_ms: int
+    """The start of the run that has ``Job.token``. The age of its hold would omit the group's downtime."""
+    window_ms: _Count
+    """The window of that run."""
+
+
 @dataclass(frozen=True, slots=True)
 class Genesis:
     """The initial state of a group, which is the same on every replica. ``slots`` lists the slots that the group

@@ -128,4 +128,5 @@ def store(db: sqlite3.Connection, copy: Copy) -> None:
         for row in getattr(copy, table):
             if row[1] > mark:
                 integrity.insert(db, table, row)
+    retention.trim_runs(db, ((row[2], row[7]) for row in copy.records))
     db.execute("INSERT OR REPLACE INTO writers VALUES (?, ?)", (copy.writer, copy.through))

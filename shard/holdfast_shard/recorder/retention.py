@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from holdfast_common.protocol.history import Owner, RecordKind, decode_span
+from holdfast_common.protocol.history import RUN_KINDS, Owner, RecordKind, decode_span
+from holdfast_common.protocol.limits import HISTORY_RUNS_MAX
 
 from . import integrity
 
@@ -34,6 +35,9 @@ RETENTIONS: Final[dict[int, Retention]] = {
     RecordKind.TIMEOUT: Retention(0.08),
     RecordKind.TRACE: Retention(0.08),
     RecordKind.SAMPLED_TRACE: Retention(0.04),
+    # Runs also count towards the share of the points, which therefore keep their room until there are runs.
+    RecordKind.RUN: Retention(0.05),
+    RecordKind.FAILED_RUN: Retention(0.05),
     RecordKind.USAGE: Retention(0.08, 400, outlives_tenant=True),
     RecordKind.HOURLY_USAGE: Retention(0.01, 2, outlives_tenant=True),
     RecordKind.EVENT: Retention(0.008, 400, outlives_tenant=True),
@@ -87,6 +91,16 @@ def prune(db: sqlite3.Connection, tenants: Collection[Owner], before_ms: int) ->
             rows -= _delete_records(db, "kind = ? AND tenant = ? AND created = ?", (kind, tenant, created), rows)
 
 
+def trim_runs(db: sqlite3.Connection, added: Iterable[tuple[int, str]]) -> None:
+    """Delete the oldest runs of the jobs that have too many, given the kind and the key of each new record.
+
+    A frequent job would otherwise evict the runs of its tenant's rare jobs.
+    """
+    runs = "SELECT rowid FROM records INDEXED BY records_by_key WHERE kind = ? AND key = ? AND key != ''"
+    statement = f"DELETE FROM records WHERE rowid IN ({runs} ORDER BY at DESC, change DESC LIMIT -1 OFFSET ?)"
+    db.executemany(statement, {(kind, key, HISTORY_RUNS_MAX) for kind, key in added if kind in RUN_KINDS})
+
+
 def evict(db: sqlite3.Connection, limit_bytes: int, *, is_full: bool) -> bool:
     """Delete some rows of the kinds that exceed their shares, and return whether there were any.
 
@@ -96,6 +110,8 @@ def evict(db: sqlite3.Connection, limit_bytes: int, *, is_full: bool) -> bool:
     while rows < ROWS_PER_STEP:
         if not (sizes := bytes_by_kind(db)):
             raise integrity.Damaged("the sizes of the rows are missing")
+        if sizes.get(POINTS):
+            sizes[POINTS] += sum(sizes.get(kind, 0) for kind in RUN_KINDS)
         fill, kind = max((size / RETENTIONS.get(kind, _UNKNOWN).share, kind) for kind, size in sizes.items())
         if fill <= limit_bytes and (rows or not is_full):
             break

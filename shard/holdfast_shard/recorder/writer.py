@@ -26,7 +26,7 @@ from holdfast_common.protocol.history import (
 )
 
 from . import integrity
-from .retention import FINEST_MS, TIERS
+from .retention import FINEST_MS, TIERS, trim_runs
 
 ROUNDS_KEPT: Final = 6
 """The number of rounds for which a writer still expects the reports of further servers."""
@@ -86,6 +86,7 @@ class Writer:
             if each.kind and each.tenant in created_ms:
                 owner = each.tenant, created_ms[each.tenant]
                 self._insert("records", each.kind, each.at_ms, *owner, each.name, each.key, each.body)
+        trim_runs(self.db, ((each.kind, each.key) for each in records))
 
     def _extend_span(self, span: Span) -> None:
         """Append a report to the span that ends with the previous one, or else start a span."""

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast_common.protocol.history import Record, RecordKind, Report, decode_point, decode_report
+from holdfast_common.protocol.history import RUN_KINDS, Record, RecordKind, Report, decode_point, decode_report
 from holdfast_common.protocol.limits import (
     HISTORY_QUEUE_BYTES,
     HISTORY_RECORD_BYTES,
@@ -28,7 +28,8 @@ def report_of(records: list[Record]) -> Report:
 
 
 @pytest.mark.parametrize(
-    ("kind", "limit"), [(RecordKind.TRACE, HISTORY_TRACES_MAX), (RecordKind.LOSS, HISTORY_RECORDS_MAX)]
+    ("kind", "limit"),
+    [(RecordKind.TRACE, HISTORY_TRACES_MAX), *((kind, HISTORY_RECORDS_MAX) for kind in (RecordKind.LOSS, *RUN_KINDS))],
 )
 def test_records_beyond_a_tenants_limit_are_counted_as_dropped(kind: RecordKind, limit: int) -> None:
     assert report_of([Record(kind, 1, 0, b"")] * limit).points == {}
@@ -42,6 +43,12 @@ def test_tenants_take_turns_in_a_full_report() -> None:
     counts = Counter(record.tenant for record in report.records)
     assert (counts[3], abs(counts[1] - counts[2]) <= 1) == (1, True)
     assert 0.9 * HISTORY_RECORD_BYTES < 1000 * len(report.records) <= HISTORY_RECORD_BYTES
+
+
+def test_successful_runs_of_many_tenants_leave_room_for_a_failed_run_and_a_loss() -> None:
+    successes = [Record(RecordKind.RUN, tenant, 0, bytes(1000)) for tenant in range(1, 10_001)]
+    troubles = [Record(kind, 10_000, 0, bytes(1000)) for kind in (RecordKind.LOSS, RecordKind.FAILED_RUN)]
+    assert report_of([*successes, *troubles]).records[:2] == troubles
 
 
 def test_full_queue_drops_its_oldest_reports() -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec import convert
 
 from holdfast_common.protocol.admin.backup import AUDIT_ACTION
 from holdfast_common.protocol.changes import Note
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, Status, encode
 from holdfast_common.protocol.names import slot_of
+from holdfast_common.protocol.recipes import JobPage
 from holdfast_common.protocol.redis_keys import FOREVER
 from holdfast_common.protocol.tenants import OPERATOR
 from holdfast_shard.backup.directories import Survivors
@@ -180,6 +182,16 @@ def test_mark_from_another_group_keeps_its_remaining_time_and_its_offers_follow_
     assert group.machine.counts()["held"] == 4
     worker = group.client()
     assert [worker.op(Kind.CLAIM, "jobs/", options=Options()).detail for _ in range(4)] == [own, *reversed(moved)]
+
+
+def test_job_in_an_export_keeps_the_window_of_its_run(tmp_path, history) -> None:
+    (name,), client = history.names(1, 1), history.groups[1].client()
+    token = client.acquire(name).token
+    client.mark(name, MarkKind.WINDOW, 7000)
+    client.release(name, token)
+    history.export(1, 1, name)
+    group = Restored(history.back_up(tmp_path / "file")).groups[1]
+    assert [job.window_ms for job in convert(group.client().look(Kind.JOBS).detail, JobPage).jobs] == [7000]
 
 
 def test_slot_that_moved_to_a_lost_group_comes_from_the_group_that_had_it_in_the_earlier_backup(

@@ -379,7 +379,7 @@ def test_jobs_keep_their_records_and_lapsed_ones_use_no_quota(cluster: Machines)
     old = cluster.first.client()
     for name, ttl in (("running", 0), ("stopped", 10)):
         token = old.acquire(name).token
-        old.mark(name, WINDOW, 1, ttl)
+        old.mark(name, WINDOW, 1000, ttl)
     old.op(Kind.RELEASE, "stopped", token=token, ttl=RunOutcome.SUCCEEDED)
     cluster.first.pass_time(10)
     with Backup(cluster.back_up()) as backup:
@@ -388,4 +388,5 @@ def test_jobs_keep_their_records_and_lapsed_ones_use_no_quota(cluster: Machines)
     cluster.restore()
     jobs = convert(cluster.first.client().look(Kind.JOBS).detail, JobPage).jobs
     assert [(job.outcome, job.is_overdue) for job in jobs] == [(RunOutcome.LOST, False), (RunOutcome.SUCCEEDED, True)]
+    assert [job.window_ms for job in jobs] == [1000, 1000]
     assert cluster.first.machine.counts()["held"] == 1

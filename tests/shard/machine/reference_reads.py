@@ -49,7 +49,7 @@ class Reads:
             case Kind.GET if self._book.unsettled(name):
                 return ASK_AGAIN
             case Kind.GET:
-                return (Status.OK, 0, 0, self._view(name, 1 if asked.token == 1 else None))
+                return (Status.OK, self._book.jobs.period(name), 0, self._view(name, 1 if asked.token == 1 else None))
             case Kind.CHECK:
                 held = [hold for hold in self._holders(name) if hold.has(asked.token) and not self._book.is_over(hold)]
                 if held and held[0].last_token:

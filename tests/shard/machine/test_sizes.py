@@ -99,6 +99,7 @@ KINDS: dict[str, Grow] = {
     "gate and job": lambda client, name: [
         client.mark(name, kind, 1, 5000) for kind in (MarkKind.GATE, MarkKind.WINDOW)
     ],
+    "running job": lambda client, name: (client.acquire(name), client.mark(name, MarkKind.WINDOW, 1000, 5000)),
     "lapsed job": then_expire(lambda client, name: client.mark(name, MarkKind.WINDOW, 1, 100)),
     "key": create,
     "sorted set": lambda client, name: create(client, name, bytes(8000), key_type=KeyType.SORTED_SET),

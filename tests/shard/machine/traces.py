@@ -10,8 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
+from holdfast_common.protocol.batches import window_options
 from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
 from holdfast_common.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, NEWEST
+from holdfast_common.protocol.recipes import NO_RUN
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType, key_digest
 from tests.shard.machine.steps import (
     NAMES,
@@ -516,11 +518,13 @@ def _marked_twice(rng: Random, leaning: Leaning) -> list[Step]:
 def _job_run(rng: Random, name: int) -> list[Step]:
     """Return the steps of one run of a job, by a current or a released SDK, and any way in which it can end."""
     who, ttl = rng.randrange(2), rng.choice([0, 300, 1000, 300_400])
-    options = Options(limit=rng.choice([0, 0, 200, 400_000, -1]))
-    marks = [Do(Kind.MARK, who, name, MarkKind.WINDOW, value, ttl, options=options) for value in (0, rng.randrange(9))]
+    window = rng.choice([0, 0, 0, 7000, 9500, NO_RUN, -2, 2**53])
+    options = window_options(rng.choice([0, 0, 200, 400_000, -1]), window)
+    value = 1000 * rng.randrange(9) + rng.randrange(3)
+    marks = [Do(Kind.MARK, who, name, MarkKind.WINDOW, each, ttl, options=options) for each in (0, value)]
     endings: list[Step] = [
         *(Do(Kind.RELEASE, who, name, ttl=report) for report in (0, 0, 0, rng.randrange(7))),
-        Do(Kind.FINISH, who, name, MarkKind.WINDOW, ttl=ttl, wait=rng.randrange(9)),
+        Do(Kind.FINISH, who, name, MarkKind.WINDOW, ttl=ttl, wait=value),
         Do(rng.choice([Kind.FORCE, Kind.UNMARK, Kind.CANCEL]), who, name),
         Pass(1000),
     ]

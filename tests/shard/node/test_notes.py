@@ -6,14 +6,17 @@ from functools import partial
 
 import pytest
 
-from holdfast_common.protocol.frames import Kind, Mode, Options
+from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options
 from holdfast_common.protocol.history import RecordKind, decode_point, decode_report
+from holdfast_common.protocol.levels import BILLING_LEVEL, NEWEST
 from holdfast_common.protocol.limits import HISTORY_RECORDS_MAX, HISTORY_TRACES_MAX, SLOW_MS
+from holdfast_common.protocol.recipes import RunOutcome
 from holdfast_common.protocol.records import (
     HOLDER,
     AdoptWait,
     Incident,
     decode_incident,
+    decode_stored_run,
     decode_stored_trace,
     derive_trace_id,
 )
@@ -28,8 +31,8 @@ from tests.shard.node.fake_leader import Leader
 class Node:
     """A fake node that is the leader in odd terms, with two clients."""
 
-    def __init__(self) -> None:
-        leader = Leader()
+    def __init__(self, level: int = NEWEST) -> None:
+        leader = Leader(level)
         self.group = Cluster(leader.machine, term=2)
         self.outbox = Outbox("node 1", lambda: 10**12)
         self.notes = Notes(1, self.outbox)
@@ -179,3 +182,23 @@ def test_announced_wait_names_its_holder_although_other_waits_have_used_up_the_t
     node.group.pass_time(2 * SLOW_MS)
     node.first.release("a", token)
     assert node.notes.adopt(AdoptWait(derived_id, "caller"))[HOLDER] == "holder"
+
+
+@pytest.mark.parametrize("level", [BILLING_LEVEL, NEWEST])
+def test_runs_but_not_skipped_calls_are_recorded_from_level_11_on(level: int) -> None:
+    node = Node(level)
+    for second, report in enumerate([RunOutcome.SUCCEEDED, RunOutcome.SKIPPED, RunOutcome.FAILED, None], start=1):
+        token = node.first.acquire("job", ttl=100).token
+        node.first.op(Kind.MARK, "job", lease=MarkKind.WINDOW, token=1000 * second, options=Options(limit=1000))
+        node.group.pass_time(7 if report else 100)
+        if report:
+            node.first.op(Kind.RELEASE, "job", token=token, ttl=report)
+    node.end_round()
+    runs = [(each.kind, decode_stored_run(each.body)) for each in node.report.records if each.kind != RecordKind.LOSS]
+    expected = [
+        (1000, RecordKind.RUN, "succeeded", 7),
+        (3000, RecordKind.FAILED_RUN, "failed", 7),
+        (4000, RecordKind.FAILED_RUN, "lost", 100),
+    ]
+    found = sorted((run.window_ms, kind, run.outcome, run.took_ms) for kind, run in runs)
+    assert found == (expected if level > BILLING_LEVEL else [])

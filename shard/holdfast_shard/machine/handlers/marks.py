@@ -138,7 +138,7 @@ class Marks:
             self.withdraw(client, slot, name, token)
         else:
             self._record_window(hold.lock, window, lock_table.clock + ttl if ttl else 0)
-            self.runs.note_success(hold, ttl)
+            self.runs.note_success(hold, window, ttl)
         return self._release.release(client, slot, name, token, on_behalf=0)
 
     def _record_window(self, lock: Lock, window: int, until: int) -> None:

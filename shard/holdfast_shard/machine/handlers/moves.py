@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from holdfast_common.protocol import limits
 from holdfast_common.protocol.frames import DECODE_ERRORS, Status, encode
-from holdfast_common.protocol.levels import JOB_RUNS_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
+from holdfast_common.protocol.levels import JOB_RUNS_LEVEL, RUN_TIMES_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
@@ -26,6 +26,7 @@ from holdfast_shard.machine.move_records import (
     MovedMark,
     MovedRequest,
     MovedRow,
+    MovedTimedJob,
     MoveResult,
     MoveStatus,
     Obstacle,
@@ -388,9 +389,11 @@ class Moves:
         elif row.kind != LAPSED or lock_table.level >= JOB_RUNS_LEVEL:
             lock = lock_table.ensure_lock(tenant, row.slot, row.name)
             mark = Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms)
-            # During an upgrade, the source may have reached level 6 first.
+            # During an upgrade, the source may have reached level 6 or 11 first.
             if isinstance(row, MovedJob) and lock_table.level >= JOB_RUNS_LEVEL:
                 mark.job = row.job
+            if isinstance(row, MovedTimedJob) and lock_table.level >= RUN_TIMES_LEVEL:
+                mark.times = row.times
             lock_table.add_mark(mark)
             tenant.rows_processed += 1
 
@@ -423,6 +426,8 @@ class Moves:
 def _moved_mark(mark: Mark, clock: int) -> MovedMark:
     lock, remaining_ms = mark.lock, mark.expires_at and mark.expires_at - clock
     fields = (lock.tenant.number, lock.slot, lock.name, mark.kind, mark.value, remaining_ms)
+    if mark.times is not None:
+        return MovedTimedJob(*fields, mark.job, mark.times)
     return MovedMark(*fields) if mark.job is None and mark.kind != LAPSED else MovedJob(*fields, mark.job)
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from holdfast_common.protocol.levels import SKIPPED_PERIODS_LEVEL
 from holdfast_common.protocol.recipes import JobPage, JobView, QueuePage, QueueView, RunOutcome, overdue_after_ms
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.records import LAPSED
@@ -29,7 +30,7 @@ def job_page(
     """Count the jobs that follow ``after``, as far as ``SCANNED_MAX`` allows, and list the first ``limit`` of them."""
     page, scanned, now_ms = JobPage([], [0] * (_LOST + 1)), 0, lock_table.wall_ms()
     for name, mark in tenant.recipes.jobs.under(prefix, after) if tenant.has_recipes else ():
-        outcome, is_running, is_overdue, started_ms = _state_of(lock_table, mark, now_ms)
+        outcome, is_running, is_overdue, started_ms, window_ms = _state_of(lock_table, mark, now_ms)
         page.outcomes[outcome] += 1
         page.running += is_running
         page.overdue += is_overdue
@@ -39,7 +40,7 @@ def job_page(
                 JobView(
                     build_view(mark.lock, budget, 1), outcome, is_running, is_overdue, job.period_ms if job else 0,
                     None if job is None else max(now_ms - started_ms, 0),
-                    max(now_ms - job.ended_ms, 0) if job and job.outcome else None,
+                    max(now_ms - job.ended_ms, 0) if job and job.outcome else None, window_ms,
                 )
             )  # fmt: skip
         scanned += 1
@@ -50,21 +51,32 @@ def job_page(
     return page
 
 
-def _state_of(lock_table: LockTable, mark: Mark, now_ms: int) -> tuple[int, bool, bool, int]:
-    """Return a job's last outcome, whether it is running, whether it is overdue, and the start of its latest run."""
-    job = mark.job
+def _state_of(lock_table: LockTable, mark: Mark, now_ms: int) -> tuple[int, bool, bool, int, int]:
+    """Return a job's last outcome, whether it is running, whether it is overdue, and the start and the window of its
+    latest run."""
+    job, times = mark.job, mark.times
     if job is None:  # The mark was set below level 6.
         is_running = any(not lock_table.has_ended(hold) for hold in mark.lock.holders[:1])
-        return _UNKNOWN, is_running, mark.kind == LAPSED, 0
+        return _UNKNOWN, is_running, mark.kind == LAPSED, 0, 0
     outcome, started_ms, is_running = job.outcome, job.started_ms, False
+    window_ms = 0 if times is None else times.last_window_ms
     if job.token:
         hold = mark.lock.find_hold(job.token)
         if hold is None or lock_table.has_ended(hold):
             outcome = _LOST  # The hold has yet to be freed, or a restore has dropped it.
         else:
             started_ms, is_running = lock_table.wall_ms_at(hold.granted_at), True
+        if times is not None:
+            started_ms, window_ms = times.started_ms, times.window_ms
     is_overdue = 0 < overdue_after_ms(job.period_ms) < now_ms - started_ms
-    return outcome, is_running, is_overdue, started_ms
+    return outcome, is_running, is_overdue, started_ms, window_ms
+
+
+def period_of_job(lock_table: LockTable, tenant: Tenant, name: str) -> int:
+    """Return the period that a GET reports, or 0 if the name is not that of a job."""
+    mark = tenant.recipes.jobs.rows.get(name) if tenant.has_recipes else None
+    job = None if mark is None else mark.job
+    return 0 if job is None or lock_table.level < SKIPPED_PERIODS_LEVEL else job.period_ms
 
 
 def queue_page(

@@ -5,10 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from holdfast_common.protocol.batches import window_options
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, Status
-from holdfast_common.protocol.levels import HARDENED_LEVEL
-from holdfast_common.protocol.recipes import ONLY_TROUBLED, JobPage, JobView, QueuePage, QueueView, RunOutcome
-from holdfast_shard.machine import Genesis, LockMachine
+from holdfast_common.protocol.levels import BILLING_LEVEL, HARDENED_LEVEL, STAMP_MIN
+from holdfast_common.protocol.recipes import NO_RUN, ONLY_TROUBLED, JobPage, JobView, QueuePage, QueueView, RunOutcome
+from holdfast_shard.machine import Control, Genesis, LockMachine, build_entry
 from holdfast_shard.machine.handlers import recipe_reads
 from holdfast_shard.machine.table.row_table import LAPSED_MAX, LAPSED_MS
 from tests.shard.machine.driver import ALL_SLOTS, GENESIS, Client, Cluster, Op
@@ -27,11 +28,16 @@ def job(client: Client) -> JobView:
     return found
 
 
-def start(client: Client, window: int, period: int = 0) -> int:
+def start(client: Client, window: int, period: int = 0, stated_window: int = 0) -> int:
     """Start a run, as a released SDK does if there is no ``period``, and return its token."""
     token = client.acquire("job").token
-    client.op(Kind.MARK, "job", lease=MarkKind.WINDOW, token=window, ttl=MARK_TTL_MS, options=Options(limit=period))
+    mark_window(client, window, period, stated_window)
     return token
+
+
+def mark_window(client: Client, value: int, period: int, stated_window: int = 0) -> None:
+    options = window_options(period, stated_window)
+    client.op(Kind.MARK, "job", lease=MarkKind.WINDOW, token=value, ttl=MARK_TTL_MS, options=options)
 
 
 def mark_all(client: Client, names: list[str], kind: int, ttl: int = 0) -> None:
@@ -73,6 +79,47 @@ def test_released_sdk_that_loses_the_race_for_a_window_is_no_failure(cluster: Cl
     one = cluster.client()
     one.release("job", start(one, 0))
     assert job(one).outcome == RunOutcome.FAILED
+
+
+def test_start_of_a_run_stays_fixed_while_its_group_is_down(cluster: Cluster, one: Client) -> None:
+    cluster.append(build_entry(cluster.term, 0, [], Control(0, STAMP_MIN)))
+    token = start(one, HOUR_MS, HOUR_MS)
+    cluster.restart()
+    cluster.append(build_entry(cluster.term, 0, [], Control(0, STAMP_MIN + 20)))
+    assert (job(one).is_running, job(one).started_ago_ms) == (True, 20_000)
+    one.release("job", token)
+    assert (job(one).started_ago_ms, job(one).ended_ago_ms, job(one).window_ms) == (20_000, 0, HOUR_MS)
+
+
+@pytest.mark.parametrize(
+    ("first", "stated", "last", "window"),
+    [(7000, 0, 7503, 7000), (0, 0, 7001, 7000), (0, 0, 7503, 0), (0, 6500, 7000, 6500), (0, 2**53, 7503, 0)],
+)
+def test_window_of_a_run_is_stated_or_follows_from_its_marks(cluster, one, first, stated, last, window) -> None:
+    token = start(one, first, HOUR_MS, stated)
+    one.op(Kind.FINISH, "job", token=token, lease=MarkKind.WINDOW, wait=last, ttl=MARK_TTL_MS)
+    one.op(Kind.RELEASE, "job", token=start(one, 0, HOUR_MS, 9000), ttl=RunOutcome.SKIPPED)
+    cluster.pass_time(MARK_TTL_MS)
+    cluster.restart()
+    assert job(cluster.client()).window_ms == window
+
+
+def test_skipped_call_reads_and_changes_the_period_but_makes_no_holder_a_run(one: Client) -> None:
+    one.op(Kind.RELEASE, "job", token=start(one, 1000, 30_000), ttl=RunOutcome.SUCCEEDED)
+    assert one.look(Kind.GET, "job").token == 30_000
+    one.release("job", start(one, 0, HOUR_MS, NO_RUN))
+    assert (one.look(Kind.GET, "job").token, job(one).outcome) == (HOUR_MS, RunOutcome.SUCCEEDED)
+
+
+def test_level_10_neither_stores_a_window_nor_reports_a_period() -> None:
+    def run(stated_window: int) -> bytes:
+        cluster = Cluster(LockMachine(Genesis("cluster", 1, ALL_SLOTS, GENESIS.quota_shares, BILLING_LEVEL)))
+        one = cluster.client()
+        one.release("job", start(one, 1000, HOUR_MS, stated_window))
+        assert (one.look(Kind.GET, "job").token, job(one).window_ms) == (0, 0)
+        return cluster.machine.rows_digest()
+
+    assert run(0) == run(1000) == run(NO_RUN)
 
 
 def test_stopped_job_stays_listed_as_overdue_without_using_quota(cluster: Cluster, one: Client) -> None:

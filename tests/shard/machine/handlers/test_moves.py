@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from msgspec import convert
 
 from holdfast_common.protocol import limits
 from holdfast_common.protocol.batches import internal_request
@@ -24,14 +25,17 @@ from holdfast_common.protocol.frames import (
     encode,
 )
 from holdfast_common.protocol.levels import (
+    BILLING_LEVEL,
     CLIENTS_PER_SECOND_BITS,
     COORDINATING_LEVEL,
     HARDENED_LEVEL,
+    NEWEST,
     STAMP_MIN,
     TOKENS_PER_SECOND_BITS,
 )
 from holdfast_common.protocol.messages import WatchRequest
 from holdfast_common.protocol.names import slot_of
+from holdfast_common.protocol.recipes import JobPage, RunOutcome
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_common.protocol.tenants import Quotas
 from holdfast_shard.machine import Control, LockMachine, build_entry
@@ -561,3 +565,13 @@ def test_keys_count_towards_the_size_of_a_move(a, monkeypatch) -> None:
     monkeypatch.setattr(limits, "MOVE_BYTES_MAX", 1000)
     create(a.one, NAME, bytes(1000))
     assert a.export().stayed == {SLOT: "too_large"}
+
+
+@pytest.mark.parametrize(("level", "window_ms"), [(BILLING_LEVEL, 0), (NEWEST, 7000)])
+def test_job_moves_with_the_window_of_its_run_if_the_target_is_at_level_11(a, level, window_ms) -> None:
+    token, target = a.one.acquire(NAME).token, Group(group=2, slots=(), level=level)
+    a.one.mark(NAME, MarkKind.WINDOW, 7000)
+    a.one.release(NAME, token)
+    move(a, target)
+    (job,) = convert(target.one.look(Kind.JOBS).detail, JobPage).jobs
+    assert (job.outcome, job.window_ms) == (RunOutcome.ENDED, window_ms)
