@@ -6,7 +6,10 @@ import java.time.Duration;
 import java.time.Instant;
 import java.time.ZoneId;
 import java.time.ZoneOffset;
+import java.util.ArrayList;
 import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
@@ -16,12 +19,15 @@ import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
+import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /** Scheduled jobs and leader elections. Threads may share it. It must be in the package of {@link Holdfast}. */
 public final class Recipes {
     /** The TTL of a run until its grant has arrived, in milliseconds. No request can find the grant of an interrupted call. */
     private static final long FIRST_TTL = 10_000;
+    /** A router reports an outage sooner, so a request that lasts longer has waited for another holder. */
+    private static final long QUEUED_MIN = 10_000;
 
     private final Holdfast holdfast;
 
@@ -31,6 +37,10 @@ public final class Recipes {
 
     /** When and how a job runs. Each {@code with} method returns a copy. The service checks the values. */
     public static final class Job {
+        private static final List<String> WEEKDAYS = List.of("sun", "mon", "tue", "wed", "thu", "fri", "sat");
+        /** One item of a list of weekdays: its first day, last day, step and suffix. */
+        private static final Pattern WEEKDAY_TERM = Pattern.compile("(\\*|\\d{1,2}|[a-z]{3})(?:-(\\d{1,2}|[a-z]{3}))?(?:/([1-9]\\d?))?(l|#\\d|)");
+
         /** Members of the request, with their values as JSON. */
         private final Map<String, Object> members;
         private final Duration ttl, wait;
@@ -45,24 +55,76 @@ public final class Recipes {
             return new Job(Map.of(member, json), Duration.ofSeconds(30), Duration.ZERO);
         }
 
-        /** Runs once for each time of a cron expression, such as {@code 0 6 * * mon-fri}. A sixth field, for seconds, comes first. */
+        /**
+         * Runs once for each time of a cron expression, such as {@code 0 6 * * mon-fri}. A sixth field, for seconds, comes first.
+         *
+         * @throws IllegalArgumentException if the weekdays have numbers or steps, which schedulers read differently
+         */
         public static Job cron(String schedule, ZoneId zone) {
+            String[] fields = schedule.strip().split("\\s+");
+            int at = Math.min(fields.length, 6) - 1;
+            // A prefix such as CRON_TZ= shifts the fields. The service refuses it.
+            if (at >= 4 && !schedule.contains("=") && fields[at].replaceAll("#\\d+", "").matches(".*[\\d/].*")) {
+                String cron = withWeekdayNames(fields, at, 0), quartz = withWeekdayNames(fields, at, 1);
+                throw new IllegalArgumentException("schedule must have names for its weekdays, such as mon-fri, without numbers or steps, got \""
+                    + schedule + "\". Quartz counts weekdays differently from cron"
+                    + (cron == null ? "" : ". If 1 is Monday, as in cron, write \"" + cron + "\"")
+                    + (quartz == null ? "" : ". If 1 is Sunday, as in Quartz, write \"" + quartz + "\""));
+            }
             return of("schedule", Holdfast.quoted(schedule)).in(zone);
+        }
+
+        /** Returns the expression with names in the field {@code at}, or null if that field is invalid where Sunday has this number. */
+        private static String withWeekdayNames(String[] fields, int at, int sunday) {
+            var names = new ArrayList<String>();
+            for (String text : fields[at].toLowerCase(Locale.ROOT).split(",")) {
+                var term = WEEKDAY_TERM.matcher(text);
+                if (!term.matches()) return null;
+                boolean isAll = term.group(1).equals("*"), hasStep = term.group(3) != null;
+                int first = isAll ? 0 : weekday(term.group(1), sunday);
+                int last = term.group(2) != null ? weekday(term.group(2), sunday) : isAll || hasStep ? 7 - sunday : first;
+                if (Math.min(first, last) < 0 || Math.max(first, last) > 7 - sunday) return null;
+                if (last < first) last += 7;
+                if (!hasStep && first < last && last <= 7 && last - first < 7) {
+                    names.add(WEEKDAYS.get(first) + "-" + WEEKDAYS.get(last % 7));
+                    continue;
+                }
+                for (int day = first; day <= last; day += hasStep ? Integer.parseInt(term.group(3)) : 1) {
+                    names.add(WEEKDAYS.get(day % 7) + term.group(4).toUpperCase(Locale.ROOT));
+                }
+            }
+            var named = fields.clone();
+            named[at] = String.join(",", new LinkedHashSet<>(names));
+            return String.join(" ", named);
+        }
+
+        private static int weekday(String text, int sunday) {
+            return text.matches("\\d+") ? Integer.parseInt(text) - sunday : WEEKDAYS.indexOf(text);
         }
 
         /** Runs once in each window of this length, which is at most an hour. Windows start at multiples of it, in UTC. */
         public static Job every(Duration period) {
+            var job = ofPeriod(period);
             // When summer time begins, two calls at the same local time could fall into one UTC window, and skip a run.
             if (period.compareTo(Duration.ofHours(1)) > 0) {
                 throw new IllegalArgumentException(
-                    "a period of more than an hour needs your scheduler's time zone, as in every(period, ZoneId.of(\"Europe/Berlin\"))");
+                    "a period of more than an hour needs your scheduler's time zone, as in every(period, ZoneId.of(\"Europe/Berlin\")). "
+                    + "To keep the windows of a job that has run without one, write every(period, ZoneId.of(\"UTC\"))");
             }
-            return of("every_ms", period.toMillis());
+            return job;
         }
 
-        /** Runs once in each window of any length. The windows follow the clocks of the time zone. */
+        /** Runs once in each window of any length but 30 or 31 days. The windows follow the clocks of the time zone. */
         public static Job every(Duration period, ZoneId zone) {
-            return of("every_ms", period.toMillis()).in(zone);
+            return ofPeriod(period).in(zone);
+        }
+
+        private static Job ofPeriod(Duration period) {
+            if (period.equals(Duration.ofDays(30)) || period.equals(Duration.ofDays(31))) {
+                throw new IllegalArgumentException("a period of 30 or 31 days skips some months. Replace it and any offset with "
+                    + "cron(\"@monthly\", zone), or with your scheduler's expression");
+            }
+            return of("every_ms", period.toMillis());
         }
 
         private Job in(ZoneId zone) {
@@ -171,7 +233,8 @@ public final class Recipes {
      * records the run as failed, and is rethrown.
      *
      * @throws Holdfast.LockLost if the run has lost its lock, even if the task has observed that
-     * @throws IOException if the job could not start, or if the success of a job with retry could not be recorded
+     * @throws IOException if the job could not start. It is a {@link Holdfast.Problem} with the code {@code outcome-unknown} if
+     *     the call may have used up the window, or if the success of a job with retry could not be recorded
      */
     public <E extends Exception> Outcome once(String name, Job job, Task<E> task) throws E, IOException, InterruptedException {
         Objects.requireNonNull(task, "task must not be null");
@@ -181,12 +244,8 @@ public final class Recipes {
             holdfast.acquire(start, job.wait, new AtomicReference<>());
         } catch (IOException | InterruptedException | IllegalStateException failure) {
             if (start.lock != null) Holdfast.execute(start.lock::release);
+            if (failure instanceof IOException last && !job.hasRetry()) start.throwIfWindowMayBeUsed(last);
             if (failure != start.notDue) throw failure;
-            // A skip would mean that another caller has run the job.
-            if (start.doubt != null && !job.hasRetry()) {
-                if (Holdfast.NOT_HELD.contains(start.doubt.code())) throw new Holdfast.LockLost(name, "not-held");
-                throw start.doubt;
-            }
             return start.isRunning ? Outcome.RUNNING_ELSEWHERE : Outcome.ALREADY_STARTED;
         }
         try (var lock = start.lock) {
@@ -203,8 +262,19 @@ public final class Recipes {
     private String recordSuccess(Holdfast.Lock lock, String receipt) throws IOException, InterruptedException {
         String loss = lock.stopRenewing(); // The router would report the release as a loss.
         if (!loss.isEmpty()) return loss;
-        change(lock, "/v1/done", receipt);
+        try {
+            change(lock, "/v1/done", receipt);
+        } catch (IOException failure) {
+            throw outcomeUnknown(lock.name + " may run again, because its success is not recorded", failure);
+        }
         return lock.closeBy(() -> "");
+    }
+
+    private static Holdfast.Problem outcomeUnknown(String text, IOException cause) {
+        String detail = Holdfast.quoted(text + ": " + cause.getMessage());
+        var problem = new Holdfast.Problem(0, "{\"code\": \"outcome-unknown\", \"detail\": " + detail + "}");
+        problem.initCause(cause);
+        return problem;
     }
 
     /** Sends a request that only the lock's holder may make. */
@@ -229,8 +299,9 @@ public final class Recipes {
         private Holdfast.Lock lock;
         private IOException notDue;
         /** The error of an attempt that may have used up the window. */
-        private Holdfast.Problem doubt;
+        private IOException doubt;
         private boolean isRunning;
+        private long called;
 
         JobStart(String name, Job job) {
             this.name = name;
@@ -247,7 +318,10 @@ public final class Recipes {
                     .with("wait_ms", wait).with("resumable", true).members.entrySet().stream()
                     .map(each -> "\"" + each.getKey() + "\": " + each.getValue()).collect(Collectors.joining(", ", "{", "}"));
             }
-            String[] headers = {"Idempotency-Key", key, "Accept", "application/json, text/event-stream; heartbeat=2"};
+            long now = Holdfast.now();
+            if (attempt == 1) called = now;
+            // The elapsed time lets the router keep a repeated request out of a later window.
+            String[] headers = {"Idempotency-Key", key, "Accept", "application/json, text/event-stream; heartbeat=2; elapsed=" + (now - called)};
             if (notDue == null) return holdfast.new Stream("/v1/once", body, headers);
             return holdfast.new Stream(unanswered.iterator().next(), "/v1/once", body, headers).expectWithin(Holdfast.UNHEARD);
         }
@@ -263,22 +337,43 @@ public final class Recipes {
                 if (lock.secret.isEmpty()) throw new Holdfast.Problem(0, Holdfast.TOO_OLD);
                 return null;
             }
-            if (stream.failure(result) instanceof Holdfast.Problem problem
-                && (problem.code().equals("outcome-unknown") || Holdfast.NOT_HELD.contains(problem.code()))) doubt = problem;
             // A repeated request starts its wait again, so it can still be queued when the caller's wait is over.
-            boolean isQueued = result == null && !unanswered.isEmpty() && stream.sent < waitEnd && stream.isWaiting();
+            // Without retry, it may instead be using up the window.
+            boolean isQueued = job.hasRetry() && result == null && !unanswered.isEmpty() && stream.sent < waitEnd && stream.isWaiting();
+            if (stream.head != null && Holdfast.now() - stream.sent > QUEUED_MIN && stream.head.statusCode() == 200
+                && !Holdfast.text(data, "code", "").equals("outcome-unknown")) called = Holdfast.now(); // It moves on to the current window.
+            stream.close(); // A connection that is still being opened must not carry the request later.
+            var failure = stream.failure(result);
+            boolean hadNoEffect = !stream.isSent || Holdfast.text(data, "definite", "").equals("true")
+                || (failure instanceof Holdfast.Problem problem && problem.isFromProxy && problem.status / 100 == 4 && problem.status != 409);
+            if (hasEnded(failure) || (!hadNoEffect && !isFromRouter(doubt))) doubt = failure;
             if (notDue == null && (isQueued || Holdfast.text(data, "code", "").equals("not-due"))) {
                 notDue = new Holdfast.Problem(409, "");
                 isRunning = isQueued || Holdfast.text(data, "running", "").equals("true");
             }
             if (notDue == null) {
-                boolean hadNoEffect = stream.deadEnd != null || Holdfast.text(data, "definite", "").equals("true");
                 if (!hadNoEffect) unanswered.add(stream.index);
-                throw stream.failure(result);
+                throw failure;
             }
             unanswered.remove(stream.index);
             if (unanswered.isEmpty()) throw notDue;
             return null;
+        }
+
+        /** Keeps a skip or a refusal from hiding that this call has used up the window, or may have. */
+        void throwIfWindowMayBeUsed(IOException last) throws Holdfast.Problem {
+            if (lock != null && !lock.secret.isEmpty()) throw outcomeUnknown(name + " has not run, but this call has used up its window", last);
+            if (doubt == null || (isRunning && !isFromRouter(doubt))) return; // The router has found the window unused.
+            if (hasEnded(doubt)) throw new Holdfast.LockLost(name, "not-held");
+            throw outcomeUnknown(name + " has not run here, but this call may have used up its window", last == notDue ? doubt : last);
+        }
+
+        private static boolean hasEnded(IOException failure) {
+            return failure instanceof Holdfast.Problem problem && Holdfast.NOT_HELD.contains(problem.code());
+        }
+
+        private static boolean isFromRouter(IOException failure) {
+            return failure instanceof Holdfast.Problem problem && !problem.isFromProxy;
         }
 
         @Override

@@ -8,7 +8,7 @@ export class HoldfastError extends Error {
   readonly detail?: string
   /** The HTTP status. */
   readonly status?: number
-  /** Whether the request certainly had no effect. */
+  /** Whether the request certainly had no effect. It is false if a `once` may have used up its window. */
   readonly definite?: boolean
   readonly retry_after_ms?: number
   /** For status 429, the name of the quota. */
@@ -66,9 +66,9 @@ export interface LockOptions extends WaitOptions {
 }
 
 interface Period {
-  /** The length of a window. */
+  /** The length of a window. For 30 or 31 days, use the schedule `@monthly`. */
   everyMs: number
-  /** The IANA time zone in which windows of whole days begin. */
+  /** The IANA time zone of your scheduler, whose clocks the windows follow. A period of more than an hour requires it. */
   timezone?: string
   /** How far the windows are shifted. */
   offsetMs?: number
@@ -85,7 +85,8 @@ interface Schedule {
 }
 
 interface RunOptions extends WaitOptions {
-  /** How early a call may be and still count for the next window. */
+  /** How early a call may be and still count for the next window. With a schedule, the default is 30,000, or a tenth of
+   * the gap between two times if that is less. */
   toleranceMs?: number
   /** Whether a run that fails may be repeated in the same window. */
   retry?: boolean
@@ -191,7 +192,8 @@ export class Holdfast {
   get(name: string): Promise<LockState>
   /** Yields the state of a lock now and after each change. */
   watch(name: string): AsyncGenerator<LockState, void>
-  /** Runs `work` unless the job has already started in the current window. */
+  /** Runs `work` unless the job has already started in the current window. If the call may have used up the window without
+   * a run, it rejects with `LockLost` or the code `outcome-unknown`. */
   once<T>(
     name: string,
     options: OnceOptions,

@@ -1,9 +1,11 @@
 import java.sql.SQLException;
 import java.time.Duration;
 import java.time.ZoneOffset;
+import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.regex.Pattern;
 
 /** Checks the exceptions, interrupts and listeners of Recipes.java. */
 class Main {
@@ -44,6 +46,33 @@ class Main {
         expect("invalid-argument", thrown(Holdfast.Problem.class, () -> RECIPES.once(name, badHour, run -> {})).code());
     }
 
+    /** Checks that a schedule is refused, and that the error shows these schedules for cron and then for Quartz. */
+    static void refused(String schedule, String... advice) {
+        String message = thrown(IllegalArgumentException.class, () -> Recipes.Job.cron(schedule, ZoneOffset.UTC)).getMessage();
+        expect(true, message.contains("Quartz counts weekdays differently"));
+        var shown = Pattern.compile("write \"(.*?)\"").matcher(message).results().map(each -> each.group(1)).toList();
+        expect(List.of(advice), shown);
+        for (var each : advice) Recipes.Job.cron(each, ZoneOffset.UTC);
+    }
+
+    static void weekdays() {
+        refused("0 6 * * 1-5", "0 6 * * mon-fri", "0 6 * * sun-thu");
+        refused(" 0 0 6\t? * 2-6 * ", "0 0 6 ? * tue-sat *", "0 0 6 ? * mon-fri *");
+        refused("0 0 6 ? * 5L", "0 0 6 ? * friL", "0 0 6 ? * thuL");
+        refused("0 0 6 ? * 1#2", "0 0 6 ? * mon#2", "0 0 6 ? * sun#2");
+        refused("0 6 * * MON,7", "0 6 * * mon,sun", "0 6 * * mon,sat");
+        refused("0 6 * * 6-7", "0 6 * * sat-sun", "0 6 * * fri-sat");
+        refused("0 6 * * 6-1", "0 6 * * sat,sun,mon", "0 6 * * fri-sun");
+        refused("0 6 * * */2", "0 6 * * sun,tue,thu,sat", "0 6 * * sun,tue,thu,sat");
+        refused("0 6 * * mon-fri/2", "0 6 * * mon,wed,fri", "0 6 * * mon,wed,fri");
+        refused("0 6 * * 0-7", "0 6 * * sun,mon,tue,wed,thu,fri,sat");
+        refused("0 6 * * 8");
+        refused("0 6 * * */0");
+        for (var each : List.of("@weekly", "*/5 1-5 1 1 *", "0 0 6 1 1 ? *", "0 6 * * mon#1", "0 6 * * FRIL")) {
+            Recipes.Job.cron(each, ZoneOffset.UTC);
+        }
+    }
+
     static void elections() throws Exception {
         var name = "habits/a b+c&d=\u00e9";
         var leadership = RECIPES.campaign(name, "first", TTL);
@@ -77,6 +106,7 @@ class Main {
     }
 
     public static void main(String[] args) throws Exception {
+        weekdays();
         jobs();
         System.out.println("jobs");
         elections();

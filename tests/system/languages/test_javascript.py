@@ -196,7 +196,7 @@ globalThis.fetch = async (url, request) => {
 }
 const options = { waitMs: 2500, patienceMs: 100 }
 const [run] = await Promise.all([
-  holdfast.once(name, { everyMs: 86_400_000, ...options }, assert.fail),
+  holdfast.once(name, { everyMs: 86_400_000, timezone: 'UTC', ...options }, assert.fail),
   assert.rejects(holdfast.campaign(name, options), { code: 'lock-timeout' }),
 ])
 assert.deepEqual(run, { ran: false, running: true })
@@ -207,7 +207,8 @@ await lock.release()
 
 RECIPES = """
 const fail = () => assert.fail('the work failed')
-const daily = { everyMs: 86_400_000, offsetMs: (Date.now() + 43_200_000) % 86_400_000, retry: true, ttlMs: 2000 }
+const offsetMs = (Date.now() + 43_200_000) % 86_400_000
+const daily = { everyMs: 86_400_000, timezone: 'UTC', offsetMs, retry: true, ttlMs: 2000 }
 await assert.rejects(holdfast.once(`${own}job`, daily, fail), /the work failed/)
 const outlastTtl = async (run) => (await sleep(2500), run.windowMs < Date.now())
 assert.deepEqual(await holdfast.once(`${own}job`, daily, outlastTtl), { ran: true, value: true })
@@ -278,7 +279,8 @@ globalThis.fetch = async (url, request) => {
 const tokenOf = (path) => lost[`${process.env.HOLDFAST_HTTP_URL}/v1/${path}`].token
 await holdfast.offer(['retried/1', 'retried/2'])
 assert.equal(await holdfast.withClaim({ prefix: 'retried/' }, ({ token }) => token), tokenOf('claim'))
-assert.equal((await holdfast.once('retried', { everyMs: 86_400_000 }, ({ token }) => token)).value, tokenOf('once'))
+const daily = { everyMs: 86_400_000, timezone: 'UTC' }
+assert.equal((await holdfast.once('retried', daily, ({ token }) => token)).value, tokenOf('once'))
 assert.equal(await holdfast.lead('retried-leader', { waitMs: 5000 }, ({ token }) => token), tokenOf('campaign'))
 """
     run(program, cluster)
@@ -292,8 +294,9 @@ const server = (await import('node:http')).createServer((request, response) => {
 await new Promise((resolve) => server.listen(0, '127.0.0.1', resolve))
 const url = `http://127.0.0.1:${{server.address().port}}, ${{process.env.HOLDFAST_HTTP_URL}},`
 const [prefix, waitMs] = [`listed${{process.pid}}/`, 600_000]
+const daily = {{ everyMs: 86_400_000, timezone: 'UTC' }}
 const uses = [
-  (client) => client.once(`${{prefix}}once`, {{ everyMs: 86_400_000 }}, () => {{}}).then(({{ ran }}) => assert(ran)),
+  (client) => client.once(`${{prefix}}once`, daily, () => {{}}).then(({{ ran }}) => assert(ran)),
   (client) => client.withClaim({{ names: [`${{prefix}}claim`], waitMs }}, () => {{}}),
   (client) => client.lead(`${{prefix}}leader`, (leadership) => leadership.proclaim('value')),
   (client) => client.offer(`${{prefix}}offer`),
@@ -417,7 +420,8 @@ globalThis.fetch = async (url, options) => {
   if (url.endsWith('/v1/once') && ++requests === 1) await sleep(6100)
   return response
 }
-const { ran } = await holdfast.once('late', { everyMs: 3e10, ttlMs: 9000, waitMs: 5000 }, (run) => run.check())
+const options = { everyMs: 3e10, timezone: 'UTC', ttlMs: 9000, waitMs: 5000 }
+const { ran } = await holdfast.once('late', options, (run) => run.check())
 assert.deepEqual([ran, requests], [true, 1])
 """
     run(program, cluster)
@@ -425,7 +429,11 @@ assert.deepEqual([ran, requests], [true, 1])
 
 @pytest.mark.parametrize(
     "call",
-    ["withClaim({ prefix: name, ttlMs }", "once(name, { everyMs: 3e10, ttlMs }", "lead(name, { ttlMs }"],
+    [
+        "withClaim({ prefix: name, ttlMs }",
+        "once(name, { everyMs: 3e10, timezone: 'UTC', ttlMs }",
+        "lead(name, { ttlMs }",
+    ],
     ids=["claim", "once", "lead"],
 )
 def test_recipe_survives_a_first_step_that_outlasts_its_ttl(cluster, call):
@@ -505,7 +513,7 @@ const calls = {
   permits: (name, options) => holdfast.lock(name, { mode: 'permits', capacity: 3, ...options }),
   steal: (name, options) => holdfast.lock(name, { steal: true, ...options }),
   campaign: (name, options) => holdfast.campaign(name, { value: 'a', ...options }),
-  once: (name, options) => holdfast.once(name, { everyMs: 3e10, ...options }, assert.fail),
+  once: (name, options) => holdfast.once(name, { everyMs: 3e10, timezone: 'UTC', ...options }, assert.fail),
   claim: (name, options) => holdfast.claim({ names: [name], ...options }),
 }
 await Promise.all(Object.entries(calls).map(async ([kind, call]) => {
@@ -541,11 +549,13 @@ globalThis.fetch = async (url, request) => {
 }
 async function ran(name, count) {
   faults = count
-  return (await new Holdfast({ url: urls }).once(name, { everyMs: 3e10 }, () => {})).ran
+  return (await new Holdfast({ url: urls }).once(name, { everyMs: 3e10, timezone: 'UTC' }, () => {})).ran
 }
 assert.equal(await ran('lost once', 1), true)
-assert.equal(await ran('lost once', 1), false)
-assert.equal(await ran('lost for good', Infinity), false)
+assert.equal(await ran('lost once', 0), false)
+// The same URL may lead to another router, or to one that has restarted, so its `not-due` proves nothing.
+await assert.rejects(ran('lost once', 1), { code: 'outcome-unknown', definite: false })
+await assert.rejects(ran('lost for good', Infinity), { code: 'outcome-unknown', definite: false })
 """
     with another_router(cluster) as (_, url):
         run(f"const urls = '{url},{cluster.http_url}'{program}", cluster)
@@ -580,13 +590,14 @@ while ((await holdfast.get('misrouted')).held) await sleep(100)
 def test_once_that_may_have_used_up_the_window_does_not_report_a_skip(cluster):
     program = """
 const problem = (code, status) => Response.json({ type: `urn:holdfast:error:${code}`, code }, { status })
+const job = { everyMs: 3e10, timezone: 'UTC' }
 let responses
 globalThis.fetch = async () => responses.shift() ?? problem('not-due', 409)
 for (const [code, status] of [['outcome-unknown', 503], ['lock-lost', 409]]) {
   responses = [problem(code, status)]
-  await assert.rejects(holdfast.once('doubt', { everyMs: 3e10 }, assert.fail), { code })
+  await assert.rejects(holdfast.once('doubt', job, assert.fail), { code, definite: false })
   responses = [problem(code, status)]
-  assert.equal((await holdfast.once('doubt', { everyMs: 3e10, retry: true }, assert.fail)).ran, false)
+  assert.equal((await holdfast.once('doubt', { ...job, retry: true }, assert.fail)).ran, false)
 }
 """
     run(program, cluster)

@@ -37,7 +37,7 @@ const dispatcher = dispatchers.findLast((symbol) => globalThis[symbol])
 ALL_KINDS = """
 const kinds = (work) => Promise.all([
   holdfast.withLock(`${name}/lock`, { ttlMs }, work),
-  holdfast.once(`${name}/once`, { everyMs: 3e10, ttlMs }, work),
+  holdfast.once(`${name}/once`, { everyMs: 3e10, timezone: 'UTC', ttlMs }, work),
   holdfast.withClaim({ names: [`${name}/claim`], ttlMs }, work),
   holdfast.lead(`${name}/lead`, { ttlMs }, work),
 ])

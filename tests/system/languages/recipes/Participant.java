@@ -66,8 +66,8 @@ class Participant {
         } catch (Holdfast.LockLost lost) {
             return "lost";
         } catch (Exception error) {
-            var cause = error.getCause() instanceof Holdfast.Problem ? error.getCause() : error;
-            return "error " + (cause instanceof Holdfast.Problem problem ? problem.code() : cause);
+            var cause = !(error instanceof Holdfast.Problem) && error.getCause() instanceof Holdfast.Problem ? error.getCause() : error;
+            return "error " + (cause instanceof Holdfast.Problem problem ? problem.code() + "\n" + problem.getMessage() : cause);
         }
     }
 

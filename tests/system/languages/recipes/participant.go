@@ -107,7 +107,7 @@ func main() {
 	case errors.Is(err, errFailed):
 		fmt.Println("failed")
 	case errors.As(err, &problem):
-		fmt.Println("error", problem.Code)
+		fmt.Printf("error %s\n%v\n", problem.Code, err)
 	case err != nil:
 		fmt.Println("error", err)
 	}

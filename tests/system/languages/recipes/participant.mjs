@@ -20,5 +20,5 @@ try {
     })
   }
 } catch (error) {
-  console.log(error instanceof LockLost ? 'lost' : `error ${error.code ?? error}`)
+  console.log(error instanceof LockLost ? 'lost' : `error ${error.code ?? error}\n${error.message}`)
 }

@@ -1,6 +1,7 @@
 """Builds the programs that take part in jobs and elections.
 
-They take the same commands, and print a line for each event. A refusal prints ``error CODE``, and a loss ``lost``.
+They take the same commands, and print a line for each event. A loss prints ``lost``. A refusal prints ``error CODE``,
+and except in Python its message on the next line.
 
 ``once NAME EVERY_MS SCHEDULE TIMEZONE RETRY TTL_MS WAIT_MS``
     The work prints ``running TOKEN WINDOW_MS`` and reads a line, and fails if that is ``fail``. The outcome is ``ran``,

@@ -15,7 +15,7 @@ from .programs import NEEDS
 
 pytestmark = [pytest.mark.long, needs(*(program for programs in NEEDS.values() for program in programs))]
 
-YEARLY = {"every": (365 * 86_400_000, "", ""), "schedule": (0, "0 0 1 jan *", "Europe/Berlin")}
+YEARLY = {"every": (365 * 86_400_000, "", "UTC"), "schedule": (0, "0 0 1 jan *", "Europe/Berlin")}
 TTL_S = 3
 
 
@@ -23,10 +23,7 @@ TTL_S = 3
 @pytest.mark.parametrize("windows", YEARLY)
 def test_job_runs_in_one_language_and_is_skipped_in_the_others(start_in, name, windows, retry):
     def once(language, job):
-        every_ms, schedule, zone = YEARLY[windows]
-        if language in ("go", "java"):  # They require the zone that the others use by default.
-            zone = zone or "UTC"
-        return start_in(language, "once", job, every_ms, schedule, zone, retry, 60_000, 0)
+        return start_in(language, "once", job, *YEARLY[windows], retry, 60_000, 0)
 
     programs = [once(language, name) for language in NEEDS]
     lines = {program: program.said() for program in programs}
