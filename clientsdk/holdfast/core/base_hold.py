@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from holdfast.errors import ClientClosed, HoldfastError, LockLost, Rejected
 from holdfast_common.protocol.frames import HeldRow, Loss, Mode, Options, Reason, Status, is_loss
+from holdfast_common.protocol.recipes import RunOutcome
 
 from .batch import Batch
 from .client import ClientCore
@@ -95,6 +96,7 @@ class BaseHold(AbstractHold):
         "_client_number",
         "_is_released",
         "_listener",
+        "_lost_outcome",
         "_releasing_lease",
         "_waiter",
         "core",
@@ -140,6 +142,8 @@ class BaseHold(AbstractHold):
         """The loss that the release reports, so that the group does not count the hold as released."""
         self.outcome = 0
         """The ``RunOutcome`` that the release reports, if the lock is that of a job."""
+        self._lost_outcome = 0
+        """The outcome that the release reports instead after a loss. Without one, the run counts as lost."""
         self.trace: TraceContext | None = None
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
@@ -231,6 +235,7 @@ class BaseHold(AbstractHold):
         self.state = LOST
         if (duration := self.duration_limit) is not None:
             text = duration.explain(reason, text, self.core.clock())
+        self._lost_outcome = int(RunOutcome.FAILED) if duration is not None and duration.is_cause_of(text) else 0
         self.reason, self.reason_text = reason, text
         self.loss = (int(reason), text) if is_loss(reason) else None
         if reason == Reason.EXPIRED and self.is_id_exposed and self.outlives_loss:
@@ -339,7 +344,7 @@ class BaseHold(AbstractHold):
     def release_grant(self) -> None:
         """Release a grant that the caller cannot use, unless the grant belongs to a duplicate of the request."""
         if not self._may_be_duplicate:
-            self.group.release_grant(self.name, self.token, self.loss)
+            self.group.release_grant(self.name, self.token, self.loss, None, self._lost_outcome if self.loss else 0)
         elif self._client_number == self.group.writes.client:
             self.group.cancel(self.seq, self.name, self.lease_number)
 

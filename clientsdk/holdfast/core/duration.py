@@ -52,6 +52,10 @@ class DurationLimit:
         """Return the explanation of a loss. A blocked holder may learn of an expiry before the limit's timer runs."""
         return self.text if reason == Reason.EXPIRED and now_ms >= self.until_ms else text
 
+    def is_cause_of(self, text: str) -> bool:
+        """Return whether ``max_duration`` has caused the loss that ``text`` explains."""
+        return not self._text and text == self.text
+
     def end(self, hold: LimitedHold) -> None:
         """Report the loss of a held lock that has reached the limit, and schedule its release."""
         # The service applies the lock delay only to an expired lease, not to a release.
