@@ -855,6 +855,104 @@ class Outage(_message.Message):
     to_ms: int
     def __init__(self, cause: _Optional[str] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ...) -> None: ...
 
+class ListJobsRequest(_message.Message):
+    __slots__ = ("tenant", "prefix", "page_size", "page_token")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    prefix: str
+    page_size: int
+    page_token: str
+    def __init__(self, tenant: _Optional[str] = ..., prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListJobsResponse(_message.Message):
+    __slots__ = ("jobs", "next_page_token", "missing_groups")
+    JOBS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    MISSING_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    jobs: _containers.RepeatedCompositeFieldContainer[JobInfo]
+    next_page_token: str
+    missing_groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, jobs: _Optional[_Iterable[_Union[JobInfo, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., missing_groups: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class JobInfo(_message.Message):
+    __slots__ = ("name", "outcome", "running", "overdue", "started_ms", "window_ms", "overdue_ms", "host")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_MS_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_MS_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    outcome: str
+    running: bool
+    overdue: bool
+    started_ms: int
+    window_ms: int
+    overdue_ms: int
+    host: str
+    def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., running: _Optional[bool] = ..., overdue: _Optional[bool] = ..., started_ms: _Optional[int] = ..., window_ms: _Optional[int] = ..., overdue_ms: _Optional[int] = ..., host: _Optional[str] = ...) -> None: ...
+
+class ListRunsRequest(_message.Message):
+    __slots__ = ("tenant", "since_ms", "until_ms", "prefix", "name", "page_size", "page_token", "failed")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    since_ms: int
+    until_ms: int
+    prefix: str
+    name: str
+    page_size: int
+    page_token: str
+    failed: bool
+    def __init__(self, tenant: _Optional[str] = ..., since_ms: _Optional[int] = ..., until_ms: _Optional[int] = ..., prefix: _Optional[str] = ..., name: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., failed: _Optional[bool] = ...) -> None: ...
+
+class ListRunsResponse(_message.Message):
+    __slots__ = ("runs", "next_page_token", "dropped", "gaps", "recording")
+    RUNS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    DROPPED_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
+    RECORDING_FIELD_NUMBER: _ClassVar[int]
+    runs: _containers.RepeatedCompositeFieldContainer[JobRun]
+    next_page_token: str
+    dropped: int
+    gaps: _containers.RepeatedCompositeFieldContainer[HistoryGap]
+    recording: bool
+    def __init__(self, runs: _Optional[_Iterable[_Union[JobRun, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., dropped: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[HistoryGap, _Mapping]]] = ..., recording: _Optional[bool] = ...) -> None: ...
+
+class JobRun(_message.Message):
+    __slots__ = ("name", "outcome", "window_ms", "started_ms", "took_ms", "host", "holder", "token", "detail")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_MS_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
+    TOOK_MS_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    outcome: str
+    window_ms: int
+    started_ms: int
+    took_ms: int
+    host: str
+    holder: str
+    token: int
+    detail: str
+    def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., window_ms: _Optional[int] = ..., started_ms: _Optional[int] = ..., took_ms: _Optional[int] = ..., host: _Optional[str] = ..., holder: _Optional[str] = ..., token: _Optional[int] = ..., detail: _Optional[str] = ...) -> None: ...
+
 class ListTracesRequest(_message.Message):
     __slots__ = ("tenant", "since_ms", "until_ms", "prefix", "name", "id", "only", "min_ms", "order", "limit")
     TENANT_FIELD_NUMBER: _ClassVar[int]

@@ -147,6 +147,16 @@ class AdminServiceStub(object):
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsResponse.FromString,
                 )
+        self.ListJobs = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListJobs',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListJobsRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListJobsResponse.FromString,
+                )
+        self.ListRuns = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListRuns',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListRunsRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListRunsResponse.FromString,
+                )
         self.ListTraces = channel.unary_unary(
                 '/holdfast.v1.AdminService/ListTraces',
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListTracesRequest.SerializeToString,
@@ -397,6 +407,20 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListJobs(self, request, context):
+        """Lists a tenant's jobs, each with its last outcome and its latest run.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListRuns(self, request, context):
+        """Lists the ended runs of a tenant's jobs. Fails like ListStats if the cluster keeps no history.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListTraces(self, request, context):
         """Searches the traces of slow, failed and sampled requests. Fails like ListStats if the cluster keeps no history.
         """
@@ -603,6 +627,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListTimeouts,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.ListTimeoutsResponse.SerializeToString,
+            ),
+            'ListJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobs,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListJobsRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListJobsResponse.SerializeToString,
+            ),
+            'ListRuns': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRuns,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListRunsRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListRunsResponse.SerializeToString,
             ),
             'ListTraces': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTraces,
@@ -1106,6 +1140,40 @@ class AdminService(object):
         return grpc.experimental.unary_unary(request, target, '/holdfast.v1.AdminService/ListTimeouts',
             holdfast_dot_v1_dot_admin__pb2.ListTimeoutsRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.ListTimeoutsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ListJobs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/holdfast.v1.AdminService/ListJobs',
+            holdfast_dot_v1_dot_admin__pb2.ListJobsRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListJobsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ListRuns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/holdfast.v1.AdminService/ListRuns',
+            holdfast_dot_v1_dot_admin__pb2.ListRunsRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListRunsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

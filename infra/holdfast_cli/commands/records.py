@@ -12,6 +12,7 @@ from holdfast_cli.durations import Since, Until, parse_range_ms
 from holdfast_cli.exits import Exit
 from holdfast_cli.output import Json, format_duration, format_time, note, print_json
 from holdfast_cli.tables import print_fitted
+from holdfast_common.protocol.admin.jobs import RunList
 from holdfast_common.protocol.admin.records import RECORDS_PER_PAGE_MAX, LockRecord, LockRecords, Outage
 
 from ._parameters import Prefix
@@ -87,13 +88,18 @@ def _print(page: LockRecords, columns: tuple[str, ...], subject: str, *, as_json
                 note(outage)
     else:
         print(f"No {subject} are recorded in this range. The history is up to 20 s behind.")
+    note_missing(page, subject)
+    return Exit.OK
+
+
+def note_missing(page: LockRecords | RunList, subject: str) -> None:
+    """Print which records a page of the history lacks."""
     for gap in page.gaps:
         note(f"warning: {describe_gap(gap)}, so records may be missing")
     if page.dropped:
         note(f"warning: {page.dropped} further {subject} were counted but not recorded, because there were too many")
     if page.cursor:
         note(f"there are older records: add --cursor {page.cursor}")
-    return Exit.OK
 
 
 def _describe_outage(outage: Outage) -> str:

@@ -1,11 +1,13 @@
-"""The times that the console and the metrics show for a job."""
+"""The times that the admin API, the console and the metrics show for a job."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
+from holdfast_common.protocol.admin.jobs import JobInfo
 from holdfast_common.protocol.frames import MarkKind
-from holdfast_common.protocol.recipes import JobView, overdue_after_ms
+from holdfast_common.protocol.process_info import host_of
+from holdfast_common.protocol.recipes import JobView, RunOutcome, overdue_after_ms, window_of_mark
 
 
 class JobTimes(Struct, frozen=True):
@@ -34,10 +36,32 @@ def times_of(job: JobView, read_s: float) -> JobTimes:
 
 
 def _window_s(job: JobView) -> int | None:
-    """Return the start of the last used window, unless the mark has expired or records the time of a call.
-
-    Clients store a window's start as a whole second or 1 ms more, and avoid those values for the time of a call.
-    """
+    """Return the start of the last used window, unless the mark has expired or records the time of a call."""
     mark_ms = next((mark.value for mark in job.lock.marks if mark.kind == MarkKind.WINDOW), 0)
-    window_s, rest_ms = divmod(mark_ms, 1000)
-    return window_s if window_s and rest_ms <= 1 else None
+    return window_of_mark(mark_ms) // 1000 or None
+
+
+def run_window_ms(job: JobView, times: JobTimes) -> int | None:
+    """Return the start of the window of a job's current or last run.
+
+    If the group does not know it, the last used window stands in, unless the run may be a retry in a later one.
+    """
+    if job.window_ms or times.window_s is None or times.started_s is None:
+        return job.window_ms or None
+    has_used_window = not job.is_running and job.outcome in (RunOutcome.SUCCEEDED, RunOutcome.ENDED)
+    is_near_start = 1000 * (times.started_s - times.window_s) < job.period_ms // 4
+    return 1000 * times.window_s if has_used_window or is_near_start else None
+
+
+def job_info(job: JobView, read_s: float) -> JobInfo:
+    times, holders = times_of(job, read_s), job.lock.holders if job.is_running else []
+    return JobInfo(
+        name=job.lock.name,
+        outcome=RunOutcome(job.outcome).name.lower(),
+        running=job.is_running,
+        overdue=job.is_overdue,
+        started_ms=times.started_s and 1000 * times.started_s,
+        window_ms=run_window_ms(job, times),
+        overdue_ms=times.overdue_s and 1000 * times.overdue_s,
+        host=host_of(holders[0].caller, holders[0].process) if holders else "",
+    )

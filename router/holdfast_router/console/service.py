@@ -21,6 +21,7 @@ from holdfast_common.protocol.admin import requests as admin
 from holdfast_common.protocol.admin.cluster import ListPools, PoolList, ShowCluster
 from holdfast_common.protocol.admin.days import ListUsageDays
 from holdfast_common.protocol.admin.history import Since, Until
+from holdfast_common.protocol.admin.jobs import ListRuns
 from holdfast_common.protocol.admin.records import ListLosses, ListTimeouts
 from holdfast_common.protocol.admin.requests import TenantInfo, tenant_info
 from holdfast_common.protocol.errors import Forbidden, InvalidArgument
@@ -215,6 +216,7 @@ class Console:
         yield "GET", f"{PATH}/traces", self._get_traces
         yield "GET", f"{PATH}/losses", partial(self._get_records, ListLosses)
         yield "GET", f"{PATH}/timeouts", partial(self._get_records, ListTimeouts)
+        yield "GET", f"{PATH}/runs", self._get_runs
         yield "GET", f"{PATH}/connections", self._get_connections
         yield "GET", f"{PATH}/recipes", self._get_recipes
         yield "GET", f"{PATH}/session-locks", self._get_session_locks
@@ -335,6 +337,10 @@ class Console:
     async def _get_records(self, kind: type[ListLosses | ListTimeouts], request: Request) -> ASGIApp:
         caller = self._charge_caller(request)
         return json_of(await self._incidents.list_records(caller.principal, read_query(request, kind)))
+
+    async def _get_runs(self, request: Request) -> ASGIApp:
+        caller = self._charge_caller(request)
+        return json_of(await self._incidents.list_runs(caller.principal, read_query(request, ListRuns)))
 
     async def _get_connections(self, request: Request) -> ASGIApp:
         caller, query = self._charge_caller(request), read_query(request, ConnectionQuery)

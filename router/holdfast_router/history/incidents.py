@@ -1,21 +1,40 @@
-"""Executes ``lock.lost`` and ``lock.timeouts``."""
+"""Executes ``lock.lost``, ``lock.timeouts`` and ``job.runs``."""
 
 from __future__ import annotations
 
 import hmac
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Final
 
 from msgspec.structs import replace
 
 from holdfast_common.protocol.admin.history import HistoryGap, resolve_range
+from holdfast_common.protocol.admin.jobs import JobRun, ListRuns, RunList
 from holdfast_common.protocol.admin.records import ListLockRecords, ListLosses, LockRecord, LockRecords
 from holdfast_common.protocol.errors import InvalidArgument
-from holdfast_common.protocol.history import DROPPED, FoundRecord, Position, RecordKind, RecordPage, Series
+from holdfast_common.protocol.history import (
+    DROPPED,
+    RUN_KINDS,
+    FoundRecord,
+    Position,
+    Record,
+    RecordKind,
+    RecordPage,
+    Series,
+)
+from holdfast_common.protocol.levels import RUN_RECORDS_LEVEL
+from holdfast_common.protocol.messages import GroupRole
 from holdfast_common.protocol.names import check_name
-from holdfast_common.protocol.records import Incident, Party, decode_incident, key_of_name
+from holdfast_common.protocol.records import (
+    Incident,
+    Party,
+    decode_incident,
+    decode_stored_run,
+    key_of_job,
+    key_of_name,
+)
 from holdfast_common.protocol.relay import RouterState
 from holdfast_common.protocol.tenants import Principal
 
@@ -30,12 +49,17 @@ from .scope import Scope, scope_of, tenant_id_of
 from .stats import gaps_of
 
 DEFAULT_RANGE_MS: Final = 86_400_000
+RUNS_RANGE_MS: Final = 14 * DEFAULT_RANGE_MS
 # The layout of a cursor, which a router of another release may read, so it never changes.
 _POSITION: Final = struct.Struct(">3Q")
 
 
 class IncidentReader:
-    def __init__(self, directory: Directory, recorders: Recorders, events: EventLog, peers: Peers, secret: str) -> None:
+    def __init__(
+        self, directory: Directory, recorders: Recorders, events: EventLog, peers: Peers, secret: str,
+        roles: Callable[[], list[GroupRole]],
+    ) -> None:  # fmt: skip
+        self._roles = roles
         self._events = events
         self._peers = peers
         self._directory = directory
@@ -55,7 +79,29 @@ class IncidentReader:
         cursor = self._cursors.encode(page.records[-1].position) if page.has_more else ""
         if after is not None or scope.tenant is None:
             return LockRecords(records, cursor, None, [])
-        return LockRecords(records, cursor, *await self._find_missing(scope, kind, since_ms, until_ms))
+        return LockRecords(records, cursor, *await self._find_missing(scope, [kind], since_ms, until_ms))
+
+    async def list_runs(self, principal: Principal, request: ListRuns) -> RunList:
+        scope = scope_of(self._directory, principal, request.tenant, _prefix_of(request))
+        assert scope.tenant is not None
+        kinds = (RecordKind.FAILED_RUN,) if request.failed else RUN_KINDS
+        now_ms = self._directory.cluster_clock.now_ms()
+        since_ms, until_ms = resolve_range(request.since_ms, request.until_ms, now_ms, RUNS_RANGE_MS)
+        key, after = (
+            request.name and key_of_job(scope.tenant.number, request.name),
+            self._cursors.decode(request.cursor),
+        )
+        query = scope.find_records(kinds, since_ms, until_ms, request.limit, key=key, after=after)
+        page = await self._recorders.query(query, RecordPage)
+        await self._turns.wait(scope.caller, len(page.records), Lane.BULK)
+        runs = [_run_of(found.record) for found in page.records]
+        cursor = self._cursors.encode(page.records[-1].position) if page.has_more else ""
+        groups = self._directory.groups_of(scope.tenant.number)
+        is_recording = all(role.level >= RUN_RECORDS_LEVEL for role in self._roles() if role.group in groups)
+        if after is not None:
+            return RunList(runs, cursor, None, [], is_recording)
+        from_ms = page.records[-1].record.at_ms if page.has_more else since_ms
+        return RunList(runs, cursor, *await self._find_missing(scope, kinds, from_ms, until_ms), is_recording)
 
     async def _convert(self, caller: int, page: Sequence[FoundRecord], key_prefix: str) -> list[LockRecord]:
         """Return the records of the tenants that still exist, and add the outages that have caused losses."""
@@ -89,11 +135,11 @@ class IncidentReader:
         return not any(each.identity in seen.routers and each.state is RouterState.UP for each in routers)
 
     async def _find_missing(
-        self, scope: Scope, kind: RecordKind, since_ms: int, until_ms: int
+        self, scope: Scope, kinds: Sequence[RecordKind], since_ms: int, until_ms: int
     ) -> tuple[int | None, list[HistoryGap]]:
         """Return the number of dropped records, if the caller may see it, and the gaps in the nodes' reports."""
         series = await self._recorders.query(scope.find_points(since_ms, until_ms), Series)
-        dropped = sum(step.point.counts.get(DROPPED + kind.name.lower(), 0) for step in series.steps)
+        dropped = sum(step.point.counts.get(DROPPED + kind.name.lower(), 0) for step in series.steps for kind in kinds)
         return dropped if scope.sees_totals else None, [gap for gap in gaps_of(series) if gap.cause in ("node", "all")]
 
 
@@ -127,6 +173,14 @@ def _record_of(tenant: str, found: FoundRecord, incident: Incident, key_prefix: 
         waiter_key=waiter.key,
         trace_id=incident.trace_id,
     )
+
+
+def _run_of(record: Record) -> JobRun:
+    run = decode_stored_run(record.body)
+    return JobRun(
+        record.name, run.outcome, run.window_ms or None, max(record.at_ms - run.took_ms, 0), run.took_ms, run.host,
+        run.holder.description, run.token, run.detail,
+    )  # fmt: skip
 
 
 class _Cursors:

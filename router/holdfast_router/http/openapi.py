@@ -212,7 +212,8 @@ def _description_of(endpoint: Endpoint, types: _SchemaRegistry) -> str:
         return (
             "The `type` field selects the request. Each request type documents which API keys may send it. "
             "The largest `limit` is 50 for `trace.list`, 100 for `usage.list` and `lock.contended`, 512 for "
-            "`lock.history`, and 1,000 for `usage.days`, `cluster.events`, `lock.lost` and `lock.timeouts`."
+            "`lock.history`, and 1,000 for `usage.days`, `cluster.events`, `lock.lost`, `lock.timeouts`, `job.list` "
+            "and `job.runs`."
         )
     description: str = types.schema_of(endpoint.request_type).get("description", endpoint.summary)
     return description

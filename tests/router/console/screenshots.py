@@ -59,7 +59,7 @@ async def run_troubled_jobs(client: holdfast.Client) -> None:
     with suppress(ConnectionError):
         async with client.once("jobs/export", every=3600, retry=True):
             raise ConnectionError
-    await client.once("jobs/reindex", every=86400).acquire()
+    await client.once("jobs/reindex", every=86400, timezone="UTC").acquire()
     await client.force_release("jobs/reindex", now=True)
 
 
@@ -83,7 +83,7 @@ async def run(cluster: LocalCluster, seconds: float, everything: Path | None) ->
         await clients[0].offer(*(f"emails/{number}" for number in range(12)), "exports/2026-q3", "exports/2026-q4")
         await enter(clients[0].claim_any(prefix="emails/"))
         await enter(clients[0].once("jobs/rollup", every=3600))
-        async with clients[0].once("jobs/billing", every=86400):
+        async with clients[0].once("jobs/billing", every=86400, timezone="UTC"):
             await enter(clients[0].election("scheduler").campaign("10.0.0.7:8080", handle_sigterm=False))
         await run_troubled_jobs(await enter(holdfast.connect(cluster.url, shop.api_key, process=PROCESSES[0])))
         await clients[0].lock("payroll/run", ttl=2, renew=False, metadata="payroll-7").acquire()

@@ -226,7 +226,7 @@ async def test_jobs_and_queues_are_listed_and_sorted(served: Served, browser: Br
         browser.open("jobs")
         (job,) = browser.rows("Jobs")
         assert (job["Job"], job["State"][:11]) == ("report", "running for")
-        assert "last used window" in job["Last run"]
+        assert "window: " in job["Last run"]
         check_times("tbody time")
         browser.press("report")
         browser.one("main dt", "Overdue at")
@@ -280,8 +280,15 @@ def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, brows
     browser.one("nav.pages [aria-current]", "Jobs")
     rows = browser.rows("Jobs")
     assert [(row["Last outcome"][:6], ":" in row["Overdue at"]) for row in rows] == [("failed", True), ("succee", True)]
-    assert "window" not in rows[0]["Last run"]
+    assert "window: " in rows[0]["Last run"]
     check_accessible(browser)
+    browser.press("<b>fails</b>")
+    browser.one("main dt", "Last outcome")
+    assert browser.facts()["Last outcome"] == "failed"
+    (run,) = browser.some_rows("Latest runs")
+    assert (run["Outcome"], run["Time window"]) == ("failed", browser.facts()["Time window"])
+    check_accessible(browser)
+    browser.back()
     browser.press("Forget")
     browser.one("dialog input").send_keys("retired", Keys.ENTER)
     browser.until(lambda: column(browser, "Jobs", "Job") == ["<b>fails</b>"])

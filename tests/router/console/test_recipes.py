@@ -64,7 +64,7 @@ def metrics(served: Served, key: str) -> dict[str, float]:
 @pytest.mark.parametrize("retry", [False, True])
 def test_sdk_runs_show_their_outcomes(visitor: Visitor, client: holdfast.sync.Client, retry: bool) -> None:
     def once(name: str) -> holdfast.sync.Once:
-        return client.once(name, every=86_400, retry=retry)
+        return client.once(name, every=86_400, timezone="UTC", retry=retry)
 
     with once("block"):
         assert outcomes(visitor) == {"block": "running"}
@@ -86,7 +86,8 @@ def test_sdk_runs_show_their_outcomes(visitor: Visitor, client: holdfast.sync.Cl
 @pytest.mark.parametrize("retry", [False, True])
 def test_http_runs_show_their_outcomes(served: Served, visitor: Visitor, key: str, retry: bool) -> None:
     done, released, _ = (
-        served.post("/v1/once", key, name=name, every_ms=86_400_000, retry=retry) for name in ("done", "released", "on")
+        served.post("/v1/once", key, name=name, every_ms=86_400_000, timezone="UTC", retry=retry)
+        for name in ("done", "released", "on")
     )
     served.post("/v1/done", key, receipt=done["receipt"])
     served.post("/v1/release", key, lock_id=released["lock_id"])
@@ -103,9 +104,9 @@ def shown_times(served: Served, visitor: Visitor, key: str) -> list[tuple[float 
 @pytest.mark.parametrize(
     ("arguments", "overdue_after_s"),
     [
-        ({"every": 86_400}, 86_400 + 300),
+        ({"every": 3600}, 3600 + 300),
         ({"every": 60, "tolerance": 30}, 2 * 90),
-        ({"every": 86_400, "retry": True}, 86_400 + 300),
+        ({"every": 3600, "retry": True}, 3600 + 300),
     ],
 )
 def test_job_shows_its_window_and_when_it_becomes_overdue(
@@ -120,17 +121,16 @@ def test_job_shows_its_window_and_when_it_becomes_overdue(
         assert (window_s, overdue_s - started_s) == (run.window, overdue_after_s)
 
 
-@pytest.mark.parametrize("timezone", [None, "UTC"])
 def test_late_run_is_not_shown_as_the_start_of_a_window(
-    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, timezone: str | None
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str
 ) -> None:
     offset = (int(time.time()) - 13 * 3600) % 86_400 or 1
-    with client.once("job", every=86_400, timezone=timezone, offset=offset, tolerance=30) as run:
+    with client.once("job", every=86_400, timezone="UTC", offset=offset, tolerance=30) as run:
         pass
     for window_s, started_s, overdue_s in shown_times(served, visitor, key):
         assert window_s in (None, run.window)
         assert started_s - run.window == pytest.approx(13 * 3600, abs=30)
-        assert overdue_s - started_s == 86_400 + 30 + 300 + (3 * 3600 if timezone else 0)
+        assert overdue_s - started_s == 86_400 + 30 + 300 + 3 * 3600
 
 
 def test_punctual_run_with_a_time_zone_shows_its_window(
@@ -148,20 +148,56 @@ def test_scheduled_job_becomes_overdue_five_minutes_after_its_next_time(
     served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, late_s: int, retry: bool
 ) -> None:
     scheduled_s = int(time.time()) - late_s
-    weekly = f"{datetime.fromtimestamp(scheduled_s, UTC):%S %M %H * * %w}"
+    weekly = f"{datetime.fromtimestamp(scheduled_s, UTC):%S %M %H * * %a}"
     with client.once("job", schedule=weekly, timezone="UTC", retry=retry):
         pass
+    assert page(visitor, "jobs")["found"][0]["run_window_ms"] == 1000 * scheduled_s
     for window_s, started_s, overdue_s in shown_times(served, visitor, key):
         assert window_s == (scheduled_s if late_s < 0 else None)
         assert started_s == pytest.approx(scheduled_s + late_s, abs=5)
         assert overdue_s == pytest.approx(scheduled_s + 7 * 86_400 + 300, abs=3)
 
 
+@pytest.mark.parametrize("retry", [False, True])
+def test_run_that_exceeds_its_max_duration_has_failed(
+    visitor: Visitor, client: holdfast.sync.Client, retry: bool
+) -> None:
+    with suppress(holdfast.LockLost), client.once("returns", every=3600, retry=retry, max_duration=0.2) as run:
+        assert run.lost.wait(30)
+    with suppress(holdfast.LockLost), client.once("hangs", every=3600, retry=retry, max_duration=0.2):
+        expected = {"returns": "failed", "hangs": "failed"}
+        wait_until(lambda: outcomes(visitor) == expected, "both runs to fail", interval_s=POLL_S)
+
+
+@pytest.mark.parametrize("is_scheduled", [False, True])
+def test_skipped_call_with_another_period_moves_the_overdue_time_once(
+    served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str, is_scheduled: bool
+) -> None:
+    def skip() -> Any:
+        with pytest.raises(holdfast.NotDue):
+            client.once("job", **arguments).acquire()
+        return page(visitor, "jobs")["found"][0]
+
+    def writes() -> int:
+        return served.post("/v1/admin", key, type="usage.list")["result"]["tenants"][0]["writes"]
+
+    arguments: Any = {"schedule": "@hourly", "timezone": "UTC"} if is_scheduled else {"every": 3600}
+    avoid_end_of_window(3600, 30)
+    with client.once("job", every=30) as run:
+        pass
+    job = skip()
+    next_s = run.window - run.window % 3600 + 3600 if is_scheduled else job["started_s"] + 3600
+    assert (job["outcome"], job["run_window_ms"]) == ("succeeded", 1000 * run.window)
+    assert -2 <= job["overdue_s"] - next_s - min(next_s - run.window, 300) <= 32
+    before = writes()
+    assert (skip()["overdue_s"], writes()) == (pytest.approx(job["overdue_s"], abs=1), before)
+
+
 @pytest.mark.long
 def test_commands_show_their_outcomes(served: Served, visitor: Visitor, key: str, tmp_path: Path) -> None:
     environment = environment_in(tmp_path) | {"HOLDFAST_URL": served.cluster.url, "HOLDFAST_API_KEY": key}
     for code in (0, 3):
-        command = [HOLDFAST, "lock", f"exit-{code}", "--once-per", "1d", "--", sys.executable, "-c", f"exit({code})"]
+        command = [HOLDFAST, "lock", f"exit-{code}", "--once-per", "1h", "--", sys.executable, "-c", f"exit({code})"]
         assert subprocess.run(command, env=environment, check=False).returncode == code
     assert outcomes(visitor) == {"exit-0": "succeeded", "exit-3": "failed"}
 
@@ -170,10 +206,10 @@ def test_commands_show_their_outcomes(served: Served, visitor: Visitor, key: str
 def test_host_that_waits_and_then_skips_keeps_the_outcome(visitor: Visitor, client: holdfast.sync.Client) -> None:
     def try_late() -> None:
         with pytest.raises(holdfast.NotDue):
-            client.once("job", every=86_400, retry=True, wait=30).acquire()
+            client.once("job", every=86_400, timezone="UTC", retry=True, wait=30).acquire()
 
     with ThreadPoolExecutor(1) as pool:
-        with client.once("job", every=86_400, retry=True):
+        with client.once("job", every=86_400, timezone="UTC", retry=True):
             late = pool.submit(try_late)
             wait_until(lambda: client.get("job").waiters, "a waiter")
         late.result()
@@ -185,7 +221,7 @@ def test_stopped_job_becomes_overdue_also_in_the_metrics(
     served: Served, visitor: Visitor, client: holdfast.sync.Client, key: str
 ) -> None:
     for name, every in (("stops", 1), *((f"fine/{number}", 86_400) for number in range(NAMED_MAX))):
-        with client.once(name, every=every):
+        with client.once(name, every=every, timezone="UTC"):
             pass
     wait_until(
         lambda: [job["name"] for job in page(visitor, "jobs", troubled=True)["found"]] == ["stops"],
@@ -221,7 +257,7 @@ def test_queues_are_counted_over_all_groups_and_paged(
 def test_jobs_are_paged_and_limited_to_the_prefix_of_the_key(visitor: Visitor, client: holdfast.sync.Client) -> None:
     names = sorted(f"team/{number}" for number in range(RECIPES_PER_PAGE + 1))
     for name in ("other", *names):
-        client.once(name, every=86_400).acquire().done()
+        client.once(name, every=86_400, timezone="UTC").acquire().done()
     visitor.sign_in(visitor.admin("key.create", role="read", prefix="team/").json()["result"]["api_key"])
     first = page(visitor, "jobs", prefix="team/")
     second = page(visitor, "jobs", prefix="team/", cursor=first["cursor"])

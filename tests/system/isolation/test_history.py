@@ -26,6 +26,7 @@ from tests.support.history import (
     records_of,
     stats_of,
 )
+from tests.support.polling import wait_until
 from tests.support.restoring import RestoredCluster
 from tests.system.integration import running
 
@@ -128,6 +129,31 @@ def test_records_and_traces_reveal_nothing_outside_the_tenant_or_the_prefix(clus
     for other, query in [(limited, {"id": hidden}), (limited, {"prefix": "two/"}), (cluster.api_key, {"id": hidden})]:
         assert console_get(cluster, "traces", other, **query).json()["traces"] == []
         assert records_of(cluster, "trace.list", other, **query).json()["result"]["traces"] == []
+
+
+@pytest.mark.guarantee
+def test_jobs_and_runs_reveal_nothing_outside_the_tenant_or_the_prefix(cluster: LocalCluster) -> None:
+    def names(key: str, **fields: Any) -> list[set[str]]:
+        jobs, runs = (records_of(cluster, kind, key, **fields).json()["result"] for kind in ("job.list", "job.runs"))
+        shown = console_get(cluster, "runs", key, **fields).json()
+        return [{each["name"] for each in rows} for rows in (jobs["jobs"], runs["runs"], shown["runs"])]
+
+    key = operate(cluster, "tenant.create", id="jobs")["api_key"]
+    for name in ("one/a", "two/a"):
+        post(cluster, "done", key, receipt=post(cluster, "once", key, name=name, every_ms=3_600_000)["receipt"])
+    both = [{"one/a", "two/a"}] * 3
+    wait_until(lambda: names(key) == both, "the runs", 60, interval_s=0.5)
+    assert (names(cluster.operator_key, tenant="jobs"), names(cluster.api_key)) == (both, [set()] * 3)
+    assert records_of(cluster, "job.runs", name="one/a").json()["result"]["runs"] == []
+    limited = operate(cluster, "key.create", tenant="jobs", role="read", prefix="one/")["api_key"]
+    assert names(limited) == [{"one/a"}] * 3
+    assert records_of(cluster, "job.runs", limited).json()["result"]["dropped"] is None
+    assert records_of(cluster, "job.runs", limited, name="two/a").status_code == 403
+    assert console_get(cluster, "runs", tenant="jobs").status_code == 404
+    for kind in ("job.list", "job.runs"):
+        assert [records_of(cluster, kind, limited, prefix=prefix).status_code for prefix in ("two/", "o")] == [403, 403]
+        assert records_of(cluster, kind, tenant="jobs").status_code == 404
+        assert records_of(cluster, kind, cluster.operator_key).status_code == 400
 
 
 @pytest.mark.guarantee

@@ -12,7 +12,7 @@ RECORDS_PER_PAGE_MAX: Final = 1000
 
 
 class ListLockRecords(Struct, frozen=True, forbid_unknown_fields=True):
-    """The fields of both requests. By default, they cover the last 24 hours."""
+    """The fields of the requests for records. By default, losses and timeouts cover the last 24 hours."""
 
     tenant: str = ""
     since_ms: Since = 0

@@ -4,7 +4,7 @@ import { atTheLatest, change, reason, refusal, withoutWaiting } from "./actions.
 import { admin, cached, failureOf, orNote } from "./api.js";
 import { audit, auditTable } from "./audit.js";
 import { absolute, duration, elapsed, h, hint, number, own, panel, since, table } from "./dom.js";
-import { dateOf, jobPanel, loadJob } from "./job.js";
+import { dateOf, jobPanel, loadJob, loadRuns, runsShown } from "./job.js";
 import { locks, origin, ownerOf } from "./locks.js";
 import { loadRecords, lossTable, timeoutTable } from "./losses.js";
 import { noHistory, rangeChoice, rangeOf } from "./range.js";
@@ -175,7 +175,8 @@ export const lock = {
       scope.kept.audited ??= (await orNote(admin("audit.list", asked))).records;
     }
     const job = await cached(scope.kept, "job", JOB_EVERY_MS, () => loadJob(scope, found.lock));
-    return { ...found, recorded, job, tree: await loadTree(scope, found) };
+    const runs = job && (await cached(scope.kept, `runs ${runsShown(scope)}`, JOB_EVERY_MS, () => loadRuns(scope, name)));
+    return { ...found, recorded, job, runs, tree: await loadTree(scope, found) };
   },
   view(scope, found) {
     const { lock, waiters, past } = found;
@@ -195,7 +196,7 @@ export const lock = {
       holders(scope, lock),
       treePanels(scope, found),
       waiters.length > 0 && queue(scope, lock, waiters),
-      found.job && jobPanel(found.job),
+      found.job && jobPanel(scope, found.job, found.runs),
       lock.marks.length > 0 && marks(lock),
       panel("History", endedHolds(scope, past), incidents(scope, found.recorded)),
       audited.length > 0 && panel("Admin actions", auditTable(audited)),
