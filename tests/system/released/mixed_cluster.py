@@ -43,12 +43,12 @@ class Servers:
         self._data = directory / "cluster"
         *nodes, first, second = free_ports(node_count + 2)
         addresses = ",".join(f"127.0.0.1:{port}" for port in nodes)
-        options = ("--nodes", addresses, "--out", str(self._data))
+        options = ("--nodes", addresses, "--replicas", str(min(node_count, 3)), "--out", str(self._data))
         formed = offline.form(*options) if formed_by is None else form_with(formed_by, *options)
         self.addresses = addresses
         self.store = directory / "tokens"
         self.store.mkdir()
-        self._replica_count = meta_replicas(node_count) + 2 * 3
+        self._replica_count = meta_replicas(node_count) + 2 * min(node_count, 3)
         self._routers = {"router-1": first, "router-2": second}
         self.workers: list[subprocess.Popen[str]] = []
         self.environment = {

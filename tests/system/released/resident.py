@@ -47,7 +47,7 @@ async def enqueue(client, name, place):
 
 async def runs(client, name):
     try:
-        async with client.once(name, every=YEAR_S):
+        async with client.once(name, every=YEAR_S, timezone="UTC"):
             return True
     except holdfast.NotDue:
         return False
