@@ -15,7 +15,7 @@ app.conf.beat_schedule = {"report": {"task": "send_report", "schedule": PERIOD_S
 
 client = holdfast.sync.connect(lazy=True)  # Each forked worker process opens its own connection.
 # Workers skip the job while it runs elsewhere. max_duration keeps a hung run from blocking all later ones.
-report = client.once("report", every=PERIOD_S, max_duration=600)
+report = client.once("report", every=PERIOD_S, timezone="UTC", max_duration=600)
 
 
 @app.task(name="send_report")
