@@ -178,7 +178,7 @@ def _forgets_a_release_without_an_answer(self: Hold, error: HoldfastError) -> No
 
 
 def _keeps_a_grant_that_came_too_late(
-    self: GroupClient, name: str, token: int, loss: object = None, on_response: object = None
+    self: GroupClient, name: str, token: int, loss: object = None, on_response: object = None, outcome: int = 0
 ) -> None:
     """Skip the release of a grant that arrived too late."""
 
