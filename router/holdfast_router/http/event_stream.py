@@ -53,6 +53,8 @@ GRANT_DESCRIPTION: Final = (
 )
 _EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
 _MAX_STEP: Final = re.compile(r"text/event-stream[^,]{0,64};\s*max-step=([^,;\s]*)", re.IGNORECASE)
+_ELAPSED: Final = re.compile(r"text/event-stream[^,]{0,64};\s*elapsed=([^,;\s]*)", re.IGNORECASE)
+ELAPSED_DIGITS_MAX: Final = 11
 _MILLISECONDS: Final = re.compile(r"[0-9]{1,19}")
 
 
@@ -62,6 +64,16 @@ def max_step_ms(accept: str) -> int | None:
         return None
     if not _MILLISECONDS.fullmatch(found[1]):
         raise InvalidArgument(f"max-step must be an integer number of milliseconds, got {found[1][:24]!r}")
+    return int(found[1])
+
+
+def elapsed_ms(accept: str) -> int:
+    """Return the parameter ``elapsed`` of an Accept header, or 0. Raises ``InvalidArgument``."""
+    if (found := _ELAPSED.search(accept)) is None:
+        return 0
+    if not _MILLISECONDS.fullmatch(found[1]) or len(found[1]) > ELAPSED_DIGITS_MAX:
+        expected = f"an integer number of milliseconds with up to {ELAPSED_DIGITS_MAX} digits"
+        raise InvalidArgument(f"elapsed must be {expected}, got {found[1][:24]!r}")
     return int(found[1])
 
 

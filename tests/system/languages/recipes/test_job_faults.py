@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import httpx
 import pytest
 
 from tests.support.optional import needs
@@ -136,6 +137,32 @@ def test_job_is_skipped_although_its_first_router_is_down(in_each_language, clus
 
     urls = f"http://127.0.0.1:{free_ports(1)[0]},{cluster.http_url}"
     in_each_language(scenario)
+
+
+@pytest.mark.parametrize(
+    "windows", [{"every_ms": 1000}, {"every_ms": 0, "schedule": "* * * * * *"}], ids=["every", "cron"]
+)
+def test_call_that_is_repeated_after_its_window_does_not_take_the_next(in_each_language, cluster, windows):
+    def scenario(once, job):
+        with RefusingProxy(cluster.http_url) as proxy:
+            proxy.errors["/v1/once"] = [problem(503, "unavailable", retry_after_ms=2500)]
+            program = once(proxy.url, **windows, wait_ms=60_000)
+            wait_until(lambda: not proxy.errors["/v1/once"], "the first request", PATIENCE_S)
+            called_ms = time.time() * 1000
+            assert int(program.said().split()[2]) <= called_ms + 500
+
+    in_each_language(scenario)
+
+
+@pytest.mark.parametrize(
+    ("elapsed", "code"),
+    [("12000", "conflict"), (11 * "9", "conflict"), (12 * "9", "invalid-argument"), ("-1", "invalid-argument")],
+)
+def test_request_long_after_the_window_of_its_call_uses_up_no_window(cluster, name, elapsed, code):
+    headers = {"Authorization": f"Bearer {cluster.api_key}", "Accept": f"text/event-stream; elapsed={elapsed}"}
+    answer = httpx.post(f"{cluster.http_url}/v1/once", json={"name": name, "every_ms": 1000}, headers=headers)
+    assert answer.json()["code"] == code
+    assert state(cluster, name)["marks"] == []
 
 
 class Balancer(HoldProxy):
