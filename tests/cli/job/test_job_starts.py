@@ -57,4 +57,5 @@ def test_command_that_meets_a_fault_at_any_step_runs_or_fails(sim, capfd, course
         message, due = capfd.readouterr().err, is_due(name)
         assert code in (RAN, Exit.UNAVAILABLE, Exit.LOST), (each, message)
         assert not (code == RAN and due), each
-        assert "skipped" not in message
+        assert "skipped:" not in message
+        assert code == RAN or due or "may have used up its window" in message, (each, message)

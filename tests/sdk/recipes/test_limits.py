@@ -86,6 +86,23 @@ async def test_throttled_once_waits_as_long_as_it_was_asked_to(sim: Simulation, 
         assert (await client.once("report", every=3600, wait=60).acquire()).held
 
 
+async def test_throttled_client_that_loses_its_connection_does_not_spin(
+    sim: Simulation, client: Client, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    throttle(wire, 0.5)
+    reads = [asyncio.create_task(client.get("a"))]
+    await sim.advance(0.1)
+    reads.append(asyncio.create_task(client.get("a")))
+    await sim.cut_off()
+    advance, wakes = wire.link.advance, []
+    monkeypatch.setattr(wire.link, "advance", lambda: wakes.append(advance()))
+    await sim.advance(2)
+    await sim.heal()
+    await sim.advance(1)
+    await asyncio.gather(*reads)
+    assert len(wakes) < 100
+
+
 @pytest.mark.long
 async def test_lock_set_near_the_quota_waits_for_rate_and_shares_and_beyond_it_raises() -> None:
     async def lock_all(key: str, count: int) -> int:
