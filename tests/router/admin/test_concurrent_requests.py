@@ -40,9 +40,7 @@ async def test_requests_above_limit_are_rejected_except_for_operator(monkeypatch
     directory.apply_record(meta_of())
     directory.on_beat(heartbeat())
     admin_limiter = AdminLimiter(directory.quotas, lambda: 0.0)
-    asked = Administration(
-        directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, None, None, None, None, None
-    )
+    asked = Administration(directory, cast(MetadataClient, slow), cast(LockAdmin, None), admin_limiter, *[None] * 6)
     in_flight = [asyncio.ensure_future(asked.execute(TENANT, ListAudit(), "here")) for _ in range(2)]
     await asyncio.sleep(0)
     with pytest.raises(Overloaded) as caught:
