@@ -114,14 +114,14 @@ public final class Recipes {
             return job;
         }
 
-        /** Runs once in each window of any length but 30 or 31 days. The windows follow the clocks of the time zone. */
+        /** Runs once in each window of any length but 30 to 31 days. The windows follow the clocks of the time zone. */
         public static Job every(Duration period, ZoneId zone) {
             return ofPeriod(period).in(zone);
         }
 
         private static Job ofPeriod(Duration period) {
-            if (period.equals(Duration.ofDays(30)) || period.equals(Duration.ofDays(31))) {
-                throw new IllegalArgumentException("a period of 30 or 31 days skips some months. Replace it and any offset with "
+            if (period.compareTo(Duration.ofDays(30)) >= 0 && period.compareTo(Duration.ofDays(31)) <= 0) {
+                throw new IllegalArgumentException("a period of 30 to 31 days skips some months. Replace it and any offset with "
                     + "cron(\"@monthly\", zone), or with your scheduler's expression");
             }
             return of("every_ms", period.toMillis());

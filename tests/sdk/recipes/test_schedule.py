@@ -348,6 +348,12 @@ async def test_time_zone_in_the_schedule_is_shown_as_an_argument(client: Client,
         client.once("job", schedule=f"{prefix} @daily", timezone=zone)
 
 
+async def test_error_of_a_time_zone_in_the_schedule_shows_no_line_that_is_refused_in_turn(client: Client) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match=r'timezone="Asia/Tokyo".*mon-fri') as caught:
+        client.once("job", schedule="CRON_TZ=Asia/Tokyo 0 6 * * 1-5")
+    assert 'schedule="0 6 * * 1-5"' not in str(caught.value)
+
+
 @pytest.mark.parametrize(
     ("schedule", "window"),
     [("30 */2 * * *", "03:00"), ("* 2 * mar sunL", "03:00"), ("30 2-3 * * *", "03:00"), ("30 * * * *", "01:30")],

@@ -197,7 +197,7 @@ async def test_only_a_period_of_more_than_an_hour_needs_a_time_zone(client: Clie
 
 
 @pytest.mark.parametrize("zone", [None, "UTC"])
-@pytest.mark.parametrize("every", [30 * DAY, timedelta(days=31)])
+@pytest.mark.parametrize("every", [30 * DAY, 365.25 / 12 * DAY, timedelta(days=31)])
 async def test_period_of_a_month_is_rejected(client: Client, every: Any, zone: str | None) -> None:
     with pytest.raises(holdfast.InvalidArgument, match='schedule="@monthly"') as caught:
         client.once("job", every=every, timezone=zone)

@@ -48,6 +48,7 @@ def test_long_period_without_a_zone_gets_the_line_that_keeps_its_windows(once, l
 @in_languages(*LINES)
 def test_period_of_a_month_gets_the_monthly_schedule(once, language):
     assert LINES[language][1] in error_of(once(every_ms=30 * DAY_MS, timezone=""))
+    assert LINES[language][1] in error_of(once(every_ms=365 * DAY_MS // 12))
     assert LINES[language][1] in error_of(once(every_ms=31 * DAY_MS))
     assert once(schedule="@monthly").said().startswith("running ")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -163,6 +164,27 @@ def test_request_long_after_the_window_of_its_call_uses_up_no_window(cluster, na
     answer = httpx.post(f"{cluster.http_url}/v1/once", json={"name": name, "every_ms": 1000}, headers=headers)
     assert answer.json()["code"] == code
     assert state(cluster, name)["marks"] == []
+
+
+@pytest.mark.parametrize("retry", [False, True])
+def test_repeat_at_another_router_does_not_take_the_next_window_for_the_same_run(cluster, name, retry):
+    def post(url, path, elapsed_ms=0, key=None, **body):
+        headers = {
+            "Authorization": f"Bearer {cluster.api_key}",
+            "Accept": f"application/json, text/event-stream; elapsed={elapsed_ms}",
+            "Idempotency-Key": key or uuid.uuid4().hex,
+        }
+        return httpx.post(f"{url}/v1/{path}", json=body, headers=headers).json()
+
+    job, key = {"name": name, "every_ms": 3000, "retry": retry}, uuid.uuid4().hex
+    with another_router(cluster) as (_, second):
+        wait_until(lambda: 1 < time.time() % 3 < 1.5, "the middle of a window", PATIENCE_S)
+        called_s, first = time.time(), post(cluster.http_url, "once", key=key, **job)
+        wait_until(lambda: time.time() * 1000 > first["window_ms"] + 3000, "the next window", PATIENCE_S)
+        repeat = post(second, "once", int((time.time() - called_s) * 1000), key, **job)
+    assert repeat.get("window_ms", first["window_ms"]) == first["window_ms"]
+    post(cluster.http_url, "done", receipt=first["receipt"])
+    assert post(cluster.http_url, "once", **job)["window_ms"] > first["window_ms"]
 
 
 class Balancer(HoldProxy):
