@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ import holdfast
 import holdfast.sync
 from holdfast import AlreadyHeld, InvalidArgument, LockLost, LockTimeout, NotHeld
 from holdfast.testing import Simulation
-from tests.sdk.ownership.callers import KINDS
+from tests.sdk.ownership.callers import KINDS, Interleaving, in_thread
 
 
 @pytest.fixture(params=["lazy", *(["eager"] if hasattr(asyncio, "eager_task_factory") else [])])
@@ -358,3 +359,16 @@ def test_block_of_a_thread_that_holds_the_lock_raises_and_leaves_the_grant(holdf
     assert lock.held
     finish(lock)
     assert not lock.locked()
+
+
+def test_block_that_meets_a_closing_client_releases_the_grant_that_was_handed_over(holdfast_sync_sim):
+    rival = holdfast.sync.connect().lock("a", wait=1)
+    for place in itertools.count():
+        client = holdfast.sync.connect()
+        grant = client.lock("a").acquire().hand_over()
+        closing = Interleaving(lambda client=client: in_thread(client.close), place, event="return")
+        with contextlib.suppress(holdfast.ClientClosed, LockLost), closing, grant:
+            pass
+        with rival:
+            if not closing.has_acted:
+                return

@@ -393,3 +393,25 @@ def test_release_of_a_failed_caller_raises_during_a_hand_over(holdfast_sync_sim,
         handed.release()
         if not handing:
             return
+
+
+@pytest.mark.parametrize("kind", ["exclusive", "lock_all"])
+async def test_shielded_release_of_a_failed_caller_leaves_another_callers_loss(holdfast_sim, kind):
+    async def fail_and_release():
+        with pytest.raises(holdfast.LockTimeout):
+            await run_block(lock)
+        with pytest.raises(holdfast.NotHeld):
+            await asyncio.shield(lock.release())
+
+    lock = KINDS[kind](await holdfast.connect(), wait=2)
+    await asyncio.shield(lock.acquire())
+    rival = asyncio.create_task((await holdfast.connect()).lock("a").acquire())
+    await holdfast_sim.advance(0.5)
+    failing = asyncio.create_task(fail_and_release())
+    await holdfast_sim.advance(0.5)
+    await holdfast_sim.expire("a")
+    await holdfast_sim.advance(2)
+    await failing
+    with pytest.raises(holdfast.LockLost):
+        await lock.release()
+    await (await rival).release()

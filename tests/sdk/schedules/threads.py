@@ -206,6 +206,10 @@ class ThreadProgram(Program):
         except holdfast.LockLost:
             lock.release()
             raise
+        except holdfast.NotHeld:
+            if "enters-anyway" in call.step.habits and self.record.shutdown == "close":
+                return  # The block has given up the lost grant to acquire anew, and only then met the closed client.
+            raise
         try:
             self.block(call, grant)
         finally:
