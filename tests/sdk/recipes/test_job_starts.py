@@ -84,6 +84,7 @@ async def sweep(sim, other, fault, course, options, call=start) -> list[Kind]:
         ("zoned", True, 0),
     ],
 )
+@pytest.mark.suite("test-integration")
 async def test_job_that_meets_a_fault_at_any_step_loses_no_run(sim, other, job, retry, wait, course, fault):
     await sim.advance(60)  # A late run sends a mark that refines its time.
     hits = await sweep(sim, other, fault, course, JOBS[job] | {"retry": retry, "wait": wait})
@@ -98,6 +99,7 @@ async def test_job_that_meets_a_fault_at_any_step_loses_no_run(sim, other, job, 
 @each_fault
 @pytest.mark.parametrize("course", ["prompt", "lost lease"])
 @pytest.mark.parametrize("way", ["decorator", "blocking=False"])
+@pytest.mark.suite("test-integration")
 async def test_call_that_hides_skips_does_not_hide_a_lost_run(sim, other, way, course, fault):
     async def call(client, name, each, options):
         runs = []
@@ -122,6 +124,7 @@ async def test_call_that_hides_skips_does_not_hide_a_lost_run(sim, other, way, c
 @pytest.mark.parametrize("fault", ["lost request", "lost response"])
 @pytest.mark.parametrize("rival", ["job", "lock"])
 @pytest.mark.parametrize(("job", "wait"), [("schedule", 0), ("plain", 0), ("zoned", WAIT_S)])
+@pytest.mark.suite("test-integration")
 async def test_caller_without_a_response_is_skipped_only_for_another_holder(sim, other, job, wait, rival, fault):
     """The rival arrives when the caller's lease has ended, and either runs the job or keeps its lock."""
     for name, each in at_each_step(fault, "prompt", retry=False, seconds=3.5):

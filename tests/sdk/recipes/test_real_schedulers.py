@@ -146,6 +146,7 @@ def check_calls(schedule: str, zone: ZoneInfo, calls: list[int], rng: random.Ran
 
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("calls_of", SCHEDULERS)
+@pytest.mark.suite("test-integration")
 def test_each_call_of_a_real_scheduler_gets_its_own_window(
     calls_of: Scheduler, zone: str, request: pytest.FixtureRequest
 ) -> None:
@@ -168,6 +169,7 @@ def test_each_call_of_a_real_scheduler_gets_its_own_window(
 
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("calls_of", SCHEDULERS)
+@pytest.mark.suite("test-integration")
 def test_each_call_around_a_change_of_the_clocks_gets_its_own_window(calls_of: Scheduler, zone: str) -> None:
     rng, clock, (hours, months) = random.Random(0), ZoneInfo(zone), ZONES[zone]
     days = [time for time in range(START, END, HOUR) if clock_change(clock, time, time + HOUR)]

@@ -230,6 +230,7 @@ async def test_weekday_job_is_overdue_only_when_it_has_missed_monday(called: str
         assert await is_overdue_at(sim, "2030-07-08 06:06")
 
 
+@pytest.mark.suite("test-integration")
 async def test_host_that_waits_for_a_long_run_does_not_make_the_job_overdue_early() -> None:
     with Simulation(start=datetime.fromtimestamp(at("2030-07-05 06:00"), UTC)) as sim:
         async with holdfast.connect() as client, holdfast.connect() as other:

@@ -167,6 +167,7 @@ async def test_waiting_host_with_time_zone_sees_run_of_host_without_time_zone(
     ],
     ids=str,
 )
+@pytest.mark.suite("test-integration")
 def test_job_takes_the_line_in_the_error_one_host_at_a_time_and_keeps_every_window(
     old: dict[str, Any], retry: bool, request: pytest.FixtureRequest
 ) -> None:
