@@ -44,6 +44,8 @@ CURRENT_HELPERS: tuple[str, ...] = ()
 UPGRADE_STEPS: tuple[tuple[str, str, str], ...] = (
     # A period of more than an hour needs a time zone.
     ("docs/guide/test-kit.md", "every=86400)", 'every=86400, timezone="UTC")'),
+    # A block continues under the grant of an earlier acquire() only through hand_over().
+    ("docs/reference/sdk.md", "...     finish(lock)\n", "...     finish(lock.hand_over())\n"),
 )
 """The changes that the changelog requires of the release's examples: a page, its text and the replacement."""
 
