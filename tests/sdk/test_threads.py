@@ -502,8 +502,9 @@ threading.Thread(target=lambda: asyncio.run(main()), daemon=True).start()
 has_begun.wait()
 """
     await output_at(service.url, program)
+    # The block runs until the process ends, so the release comes only then. The lease would take 30 s.
     async with holdfast.connect(service.url, KEY) as client:
-        assert not (await client.get("a")).held
+        assert await client.lock("a").acquire(timeout=10)
 
 
 async def test_lock_object_can_be_acquired_again_after_timeout_or_loss(service: Service) -> None:

@@ -79,7 +79,7 @@ def _end_lease_requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
         for lease in list(group.leases.values())
         if lease.needs_renewal or not (only_renewed or lease.is_passed_on)
     ]
-    leases += [lease.number for lease in list(group.runtime.spared_leases) if lease.group is group]
+    leases += [lease.number for lease in list(group.runtime.spared_leases) if lease.group is group and lease.is_current]
     watermark, requests = group.writes.next_seq + SEQ_GAP, []
     for start in range(0, len(leases), OPERATIONS_PER_BATCH_MAX):
         part = leases[start : start + OPERATIONS_PER_BATCH_MAX]

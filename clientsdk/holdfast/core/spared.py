@@ -32,13 +32,17 @@ def is_in_use(hold: Any, closer: Closer | None) -> bool:
 
 
 class SparedLease:
-    """A lease that the client has given up, but ends in its group only when the last of ``holds`` is released."""
+    """A lease that the client has given up, but ends in its group only when the last of ``holds`` is released.
+
+    It counts as spared until the group has responded, so that a client that closes or exits still delivers the end.
+    """
 
     def __init__(self, lease: Any, holds: Sequence[Any]) -> None:
         """Take a ``Lease`` and its ``BaseHold`` objects, whose modules import this one."""
         self.group, self.number = lease.group, lease.number
         self._client_number = self.group.writes.client
         self._unreleased = len(holds)
+        self._is_ending = False
         self._until_ms = self.group.runtime.clock() + lease.ttl_ms
         for hold in holds:
             hold.on_release = self._on_release
@@ -50,12 +54,20 @@ class SparedLease:
         if not self._unreleased:
             self.end()
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the number still names this lease. After a new registration, it names another."""
+        return self in self.group.runtime.spared_leases and self._client_number == self.group.writes.client
+
     def end(self) -> None:
-        spared = self.group.runtime.spared_leases
-        # After a new registration, the number names another lease.
-        if self in spared and self._client_number == self.group.writes.client:
-            self.group.end_lease(self.number)
-        spared.pop(self, None)
+        if not self.is_current:
+            self._forget()
+        elif not self._is_ending:
+            self._is_ending = True
+            self.group.end_lease(self.number, on_response=self._forget)
+
+    def _forget(self) -> None:
+        self.group.runtime.spared_leases.pop(self, None)
 
     def _forget_when_expired(self) -> None:
         runtime = self.group.runtime
@@ -63,4 +75,4 @@ class SparedLease:
         if (left_ms := self._until_ms - runtime.clock()) > 0 and not runtime.closed:
             runtime.after(left_ms, self._forget_when_expired)
         else:
-            runtime.spared_leases.pop(self, None)
+            self._forget()

@@ -323,10 +323,7 @@ class TransportWithAgent(AsyncTransport):
             return
         released = self.agent.close(closer)
         await super()._release_all(closer)
-        had_spared_leases = bool(self.core.spared_leases)
         await released
-        if had_spared_leases and not self.core.spared_leases:  # The last one has just ended, and must still be sent.
-            await self._wait_for_responses()
 
     @property
     def _has_spared_locks(self) -> bool:

@@ -312,29 +312,25 @@ asyncio.run(main())
 
 
 @pytest.mark.long
-def test_lock_is_released_when_its_thread_has_ended_and_nothing_refers_to_it(cluster: LocalCluster) -> None:
+def test_lock_stays_held_until_close_when_its_thread_has_ended_and_nothing_refers_to_it(cluster: LocalCluster) -> None:
     program = """
-import gc, threading, time, warnings
+import gc, threading, time
 import holdfast.sync
 
-warnings.simplefilter("always")
-ids = []
-with holdfast.sync.connect() as client:
-    def job():
-        client.lock("left/dropped").acquire()
-        ids.append(client.lock("left/named").acquire().id)
+def held(client):
+    return sorted(info.name for info in client.list("left/") if info.held)
 
-    client.lock("left/running").acquire()
-    thread = threading.Thread(target=job)
+with holdfast.sync.connect() as client:
+    thread = threading.Thread(target=lambda: client.lock("left/dropped", ttl=2).acquire())
     thread.start()
     thread.join()
     gc.collect()
-    until = time.monotonic() + 10
-    while client.get("left/dropped").held and time.monotonic() < until:
-        time.sleep(0.05)
-    print(sorted(info.name for info in client.list("left/") if info.held))
+    time.sleep(3)  # Nothing may end the lock meanwhile.
+    print(held(client))
+with holdfast.sync.connect() as client:
+    print(held(client))
 """
-    assert output_of(cluster, program) == "['left/named', 'left/running']"
+    assert output_of(cluster, program).splitlines() == ["['left/dropped']", "[]"]
 
 
 @pytest.mark.long

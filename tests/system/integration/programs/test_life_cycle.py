@@ -260,7 +260,7 @@ assert not heard, heard
 
 
 @pytest.mark.long
-async def test_locks_of_dropped_clients_stay_held_while_their_thread_lives(run: Run) -> None:
+async def test_locks_of_dropped_clients_stay_held_until_the_program_exits(run: Run) -> None:
     program = """
 def hold():
     holdfast.sync.connect().lock(name + "/dropped").acquire()
@@ -275,12 +275,20 @@ def hold():
 thread = threading.Thread(target=hold)
 thread.start()
 thread.join()
-until(nothing_is_left)
+gc.collect()
 with holdfast.sync.connect() as other:
-    for part in ("/dropped", "/collected"):
-        other.lock(name + part, wait=10).acquire().release()
+    print([other.lock(name + part).acquire(timeout=2) for part in ("/dropped", "/collected")])
+print(name)
 """
-    assert await run(FORGETTING + program) == "3"
+    *lines, name = (await run(FORGETTING + program)).splitlines()
+    assert lines == ["3", "[False, False]"]
+    successor = f"""
+import holdfast.sync
+
+with holdfast.sync.connect() as client, client.lock_all(["{name}/dropped", "{name}/collected"], wait=10):
+    pass
+"""
+    await run(successor)
 
 
 @pytest.mark.long
