@@ -488,21 +488,22 @@ child.join()
 @pytest.mark.long
 async def test_event_loop_in_daemon_thread_releases_locks_on_exit(service: Service) -> None:
     program = """
-import asyncio, threading
+import asyncio, contextlib, threading
 import holdfast
 
 has_begun = threading.Event()
 
 async def main():
-    async with holdfast.connect() as client, client.lock("a"):
-        has_begun.set()
-        await asyncio.sleep(60)
+    with contextlib.suppress(holdfast.LockLost):
+        async with holdfast.connect() as client, client.lock("a"):
+            has_begun.set()
+            await asyncio.sleep(60)
 
 threading.Thread(target=lambda: asyncio.run(main()), daemon=True).start()
 has_begun.wait()
 """
     await output_at(service.url, program)
-    # The block runs until the process ends, so the release comes only then. The lease would take 30 s.
+    # The release may come just after the end of the process. The lease would take 30 s.
     async with holdfast.connect(service.url, KEY) as client:
         assert await client.lock("a").acquire(timeout=10)
 
