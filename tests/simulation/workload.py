@@ -138,10 +138,12 @@ class Mine:
         self.lock: holdfast.Lock | None = None
         self.context = Context()
         """The context of the task's block, without which a shared object gives the checks no token."""
+        self.grant: Any = None
+        """The task's own grant. Once that is released by its LockID, a reentrant object shows the checks another's."""
 
     @property
     def held(self) -> bool:
-        return self.lock is not None and self.lock.held
+        return self.lock is not None and self.lock.held and self.grant.remaining_s() > 0
 
     @property
     def token(self) -> int:
@@ -323,7 +325,7 @@ class SdkWorker:
         ask = self._watch.asks(self._process, mine, terms, f"{self._what} task {number}")
         try:
             async with lock as mine.lock:
-                mine.context = copy_context()
+                mine.context, mine.grant = copy_context(), mine.lock._caller_grant()
                 ask.granted()
                 self._watch.world.count("state: held by one of several tasks")
                 try:
