@@ -15,7 +15,12 @@ from holdfast import Client
 from holdfast.cluster import LocalCluster
 from tests.support.polling import until
 
-pytestmark = [pytest.mark.usefixtures("holdfast_tenant"), pytest.mark.long, pytest.mark.guarantee]
+pytestmark = [
+    pytest.mark.usefixtures("holdfast_tenant"),
+    pytest.mark.long,
+    pytest.mark.guarantee,
+    pytest.mark.suite("slow"),
+]
 
 CLIENTS = 6
 ORDERS = 60
