@@ -46,6 +46,14 @@ UPGRADE_STEPS: tuple[tuple[str, str, str], ...] = (
     ("docs/guide/test-kit.md", "every=86400)", 'every=86400, timezone="UTC")'),
     # A block continues under the grant of an earlier acquire() only through hand_over().
     ("docs/reference/sdk.md", "...     finish(lock)\n", "...     finish(lock.hand_over())\n"),
+    (
+        "docs/reference/sdk.md",
+        "lock.acquire()\n...     client.force",
+        "grant = lock.acquire().hand_over()\n...     client.force",
+    ),
+    ("docs/reference/sdk.md", 'lock:\n...                 print("new', 'grant:\n...                 print("new'),
+    # A client can be pickled. A session still cannot.
+    ("docs/reference/sdk.md", ">>> pickle.dumps(client)", ">>> pickle.dumps(client.session())"),
 )
 """The changes that the changelog requires of the release's examples: a page, its text and the replacement."""
 
