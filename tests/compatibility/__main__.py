@@ -19,6 +19,7 @@ from .tree import SetupError, build_tree, verify_tree
 EXAMPLE_TESTS = (
     "tests/system/integration/manual",
     "--ignore=tests/system/integration/manual/test_by_hand.py",  # It runs no example, only removed commands.
+    "--ignore=tests/system/integration/manual/test_node_form_page.py",  # Its commands were removed.
     # That page is for contributors, and its commands run the release's simulator.
     "--deselect=tests/system/integration/manual/test_readme.py::test_commands_on_testing_page_exist",
     "tests/system/integration/commands/test_pipelines.py::test_ci_job_of_the_guide_deploys_under_the_lock",
