@@ -54,7 +54,7 @@ from tests.simulation.upgrades import RAISED_FIRST
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 
 if TYPE_CHECKING:
-    from holdfast_shard.machine.table.rows import Hold, Lock
+    from holdfast_shard.machine.table.rows import Lock, Waiter
     from holdfast_shard.node.engine_loop import EngineLoop
     from holdfast_shard.node.serving.service import GroupService
     from holdfast_shard.raft.log import Log
@@ -143,12 +143,20 @@ class _Machine:
         return self._machine.load(chunks)
 
 
+Turn = Place | tuple[bytes, int]
+
+
+def _turn_of(item: Hold | Waiter) -> Turn:
+    """Identify a place in a queue. It stays the same when a copy of the request takes it over."""
+    return (item.request_id, item.requested_at) if item.request_id else (item.lease.client.number, item.seq)
+
+
 class Logs:
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         self._world = watch.world
         self._logs: dict[int, _Log] = {}
-        self._queues: dict[str, list[Place]] = {}
+        self._queues: dict[str, list[Turn]] = {}
         self._tokens: dict[str, set[int]] = {}
         """Every token that a name ever had, in any group."""
         self._places: dict[str, tuple[int, Place]] = {}
@@ -359,7 +367,10 @@ class Logs:
         rows = [row for name in self._tokens if (row := row_of(machine, name)) is not None] if before else []
         holds = {(row.name, hold.token) for row in rows for hold in row.holders if lock_table.has_ended(hold)}
         waiters = {
-            (row.name, at) for row in rows for at, one in (row.queue or {}).items() if lock_table.has_wait_ended(one)
+            (row.name, (one.lease.client.number, one.seq))
+            for row in rows
+            for one in row.queue or ()
+            if lock_table.has_wait_ended(one)
         }
         over = frozenset(holds | waiters)
         has_had_turn = not log.over <= over
@@ -403,7 +414,7 @@ class Logs:
     def _name(self, group: int, machine: LockMachine, name: str, steals: set[Place]) -> None:
         lock = row_of(machine, name)
         before = self._queues.get(name, [])
-        queue = [] if lock is None or lock.queue is None else list(lock.queue)
+        queue = [] if lock is None or lock.queue is None else list(map(_turn_of, lock.queue))
         self._queues[name] = queue
         held = None if lock is None else lock.held
         self._watch.delegated.setdefault(name, [None]).append(held.token if isinstance(held, DelegatedHold) else None)
@@ -441,7 +452,8 @@ class Logs:
             )
             if hold.mode != Mode.CACHE and not has_no_turn:
                 # Whoever came first and still waits was not passed by.
-                first = before[: before.index(place)] if place in before else before
+                turn = _turn_of(hold)
+                first = before[: before.index(turn)] if turn in before else before
                 passed = [other for other in first if other in queue]
                 if passed:
                     self._violate("first come, first served", f"{name}: {place} was granted before {passed}")
@@ -483,7 +495,7 @@ class Logs:
 
     def _has(self, name: str, metadata: bytes) -> bool:
         lock = self.row(name)
-        items = () if lock is None else (*lock.holders, *(lock.queue or {}).values())
+        items = () if lock is None else (*lock.holders, *(lock.queue or ()))
         return any(item.metadata == metadata for item in items)
 
     def compare_rows(self, nodes: list[NodeMachine]) -> None:
@@ -501,6 +513,6 @@ class Logs:
                         self._no_ghost(lock)
 
     def _no_ghost(self, lock: Lock) -> None:
-        for item in (*lock.holders, *(lock.queue or {}).values()):
+        for item in (*lock.holders, *(lock.queue or ())):
             if self._watch.is_void(lock.name, who_of(item)):
                 self._violate("what is taken back stays away", f"{lock.name}: {who_of(item)}")

@@ -211,6 +211,6 @@ def restored_waiters_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     def waiter(self: row_loader.RowLoader, lock: Lock, row: Any) -> None:
         real(self, lock, row)
         assert lock.queue is not None
-        lock.tenant.timers.discard(next(reversed(lock.queue.values())))
+        lock.tenant.timers.discard(next(reversed(lock.queue)))
 
     monkeypatch.setattr(row_loader.RowLoader, "_load_waiter", waiter)

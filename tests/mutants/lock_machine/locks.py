@@ -143,7 +143,7 @@ def queue_lifo(monkeypatch: pytest.MonkeyPatch) -> None:
     def enqueue(self: LockTable, lock: Lock, waiter: Waiter) -> None:
         real(self, lock, waiter)
         assert lock.queue is not None
-        lock.queue.move_to_end((waiter.lease.client.number, waiter.seq), last=False)
+        lock.queue.move_to_end(waiter, last=False)
 
     monkeypatch.setattr(LockTable, "enqueue", enqueue)
 
@@ -172,9 +172,7 @@ def heavy_waiter_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def pass_on(self: LockTable, lock: Lock) -> None:
         if lock.queue is not None and lock.delayed_until <= self.clock:
-            fitting = [
-                key for key, waiter in lock.queue.items() if self.is_compatible(lock, waiter.mode, waiter.permits)
-            ]
+            fitting = [waiter for waiter in lock.queue if self.is_compatible(lock, waiter.mode, waiter.permits)]
             if fitting:
                 lock.queue.move_to_end(fitting[0], last=False)
         real(self, lock)

@@ -552,13 +552,17 @@ class Book:
             self.diaries[lease.client.tenant].writes += 1
         self.dequeue(waiter)
         if reason != Reason.RELEASED and not (lease.session and (lease.dead or lease.revoked)):
-            lease.change += 1
-            self.remember(lease.client, waiter.seq, reason)
-            name = "" if waiter.wants else waiter.name[1]
-            holder = self.holder_of(waiter.name) if name and reason == Reason.TIMED_OUT else ""
-            self.tell(EventKind.ENDED, lease, waiter.seq, name, reason=reason, text=holder)
+            self.tell_ticket_end(waiter, reason)
         if not lease.session:
             self.remove_lease(lease)
+
+    def tell_ticket_end(self, waiter: Waiter, reason: int) -> None:
+        lease = waiter.lease
+        lease.change += 1
+        self.remember(lease.client, waiter.seq, reason)
+        name = "" if waiter.wants else waiter.name[1]
+        holder = self.holder_of(waiter.name) if name and reason == Reason.TIMED_OUT else ""
+        self.tell(EventKind.ENDED, lease, waiter.seq, name, reason=reason, text=holder)
 
     def pass_on(self, name: Name) -> None:
         """Grant the lock to as many live waiters at the head of the queue as fit."""
@@ -592,7 +596,7 @@ class Book:
         hold = Hold(
             name, lease, waiter.seq, self.token(name[0]), waiter.mode, waiter.permits, waiter.capacity,
             self.clock, waiter.asked, waiter.metadata, waiter.lock_delay, "stolen" if waiter.steals else "queued",
-            waiter.request, waiter.believed, caller=waiter.caller, tree=waiter.tree,
+            b"" if waiter.wants else waiter.request, waiter.believed, caller=waiter.caller, tree=waiter.tree,
         )  # fmt: skip
         self.add_hold(hold)
         lease.change += 1

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
+import msgspec
+
 from holdfast_common.protocol.batches import window_options
 from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
 from holdfast_common.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, NEWEST
@@ -100,7 +102,7 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
         )
     steps.append(Rise())
     while len(steps) < length:
-        steps += rng.choice([_rival_claims, _marked_twice])(rng, leaning) if rng.random() < 0.6 else []
+        steps += rng.choice([_rival_claims, _marked_twice, _repeated_waits])(rng, leaning) if rng.random() < 0.6 else []
         steps = _filled(rng, leaning, steps, min(len(steps) + 20, length), makers)
     if rng.random() < 0.3:
         # In long entries, operations encounter names that have become free but have not been granted yet.
@@ -498,6 +500,20 @@ def _late_copies(rng: Random, leaning: Leaning) -> list[Step]:
         Swap(),
     ]
     return [*rng.choices([other], k=rng.randrange(2)), copy, *rng.choices(between, k=rng.randrange(1, 4)), other, copy]
+
+
+def _repeated_waits(rng: Random, leaning: Leaning) -> list[Step]:
+    """Return steps in which other clients repeat waiting requests, now and then with other terms."""
+    few = replace(leaning, names=[rng.choice(leaning.names)], waits=[0, 200, 60_000, 60_000, 60_000], sloppy=0.0)
+    makers = [_claim, _tree_lock, lambda rng, few: _like(rng, few, Kind.ACQUIRE)]
+    steps: list[Step] = [Do(Kind.ACQUIRE, 2, few.names[0])]
+    waits = [rng.choice(makers)(rng, few) for _ in REQUESTS]
+    for _ in range(8):
+        index = rng.randrange(len(waits))
+        step = waits[index] if rng.random() < 0.8 else rng.choice(makers)(rng, few)
+        options = msgspec.structs.replace(step.options or Options(), request=REQUESTS[index], now=False)
+        steps.append(replace(step, who=rng.randrange(3), wait=rng.choice(few.waits), options=options))
+    return [*steps, Do(Kind.RELEASE, 2, few.names[0])]
 
 
 def _rival_claims(rng: Random, leaning: Leaning) -> list[Step]:

@@ -50,7 +50,7 @@ class Trees(Recipe):
         """Check that no waiter is overtaken, which rules out starvation. Only the rows show the order of arrival."""
         rows = [row for name in TREE if (row := row_of(machine, name)) is not None]
         holds = [hold for row in rows for hold in row.holders if hold.metadata in self._callers]
-        waiters = [each for row in rows for each in (row.queue or {}).values() if each.metadata in self._callers]
+        waiters = [each for row in rows for each in (row.queue or ()) if each.metadata in self._callers]
         arrived: dict[Hold | Waiter, int] = {
             each: self._arrived.setdefault((group, (each.lease.client.number, each.seq)), index)
             for each in (*holds, *waiters)

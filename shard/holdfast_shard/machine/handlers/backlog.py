@@ -105,9 +105,7 @@ class Backlog:
     def _end_legacy_claims(self, tenant: Tenant, span: ArrivalRange) -> None:
         """Cancel the waiting claims of clients too old to follow moved slots, up to the last arrival in ``span``."""
         lock_table = self._lock_table
-        waiting = [
-            waiter for pool in tenant.claim_pools.values() if pool.queue is not None for waiter in pool.queue.values()
-        ]
+        waiting = [waiter for pool in tenant.claim_pools.values() if pool.queue is not None for waiter in pool.queue]
         old_claims = {
             waiter.arrival: waiter
             for waiter in waiting
@@ -145,7 +143,7 @@ class Backlog:
         ready: dict[tuple[int, int], Lock] = {}
         for lock in candidates:
             lock.tenant.rows_processed += 1
-            head = None if lock.queue is None else next(iter(lock.queue.values()))
+            head = None if lock.queue is None else next(iter(lock.queue))
             if head is not None and lock_table.can_grant_tree_lock(head):
                 ready[lock.tenant.number, head.arrival] = lock
         for key in sorted(ready):

@@ -16,7 +16,7 @@ from holdfast_common.protocol.frames import (
     Options,
     Status,
 )
-from holdfast_common.protocol.levels import SLOT_MOVES_LEVEL
+from holdfast_common.protocol.levels import SLOT_MOVES_LEVEL, TICKET_TAKEOVERS_LEVEL
 from holdfast_common.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
 from holdfast_common.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 from holdfast_shard.machine.table import work
@@ -67,7 +67,8 @@ class Claims:
             lock_table.moves.old_claimers.pop((tenant.number, client.number), None)
         elif lock_table.level >= SLOT_MOVES_LEVEL:
             lock_table.record_legacy_claimer(client, lock_table.caller)
-        if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
+        has_early_id = options.request and lock_table.level < TICKET_TAKEOVERS_LEVEL
+        if lease_number or options.mode or options.session or has_early_id or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
         if options.cursor and self.name_budget <= 0:
             return RETRY
@@ -103,9 +104,13 @@ class Claims:
                 return RETRY
         if not wait:
             return busy(detail=[0, 0, 0, [index for index, lock in in_use.items() if self._may_be_unused(lock)]])
+        pool_key = "\n".join(["", *sorted(set(names))]) if names else prefix
+        pool = tenant.claim_pools.get(pool_key)
+        repeated = None if pool is None else self._acquire.take_over(pool, client, seq, ttl, wait, options, sdk_held)
+        if repeated is not None:
+            return repeated
         if names and tenant.number in lock_table.paused:
             return refused_for_memory(tenant, RESOURCE_WAITERS)
-        pool_key = "\n".join(["", *sorted(set(names))]) if names else prefix
         to_recall = {lock: None for lock in in_use.values() if lock.queue is None and not lock_table.is_claimable(lock)}
         answer = self._queue(client, seq, pool_key, ttl, wait, options, sdk_held)
         for lock in to_recall if answer[0] == QUEUED else {}:
@@ -158,8 +163,7 @@ class Claims:
         pool = lock_table.ensure_claim_pool(tenant, pool_key)
         answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, sdk_held)
         if answer[0] == QUEUED:
-            assert pool.queue is not None
-            pool.queue[client.number, seq].arrival = tenant.next_arrival()
+            client.leases[seq].waiters()[0].arrival = tenant.next_arrival()
         lock_table.drop_if_free(pool)
         return answer
 
@@ -216,7 +220,7 @@ class Claims:
 
 def _first_waiter(pool: Lock) -> Waiter:
     assert pool.queue is not None, "an empty pool must have been removed"
-    return next(iter(pool.queue.values()))
+    return next(iter(pool.queue))
 
 
 def _uses_offer_quota(lock: Lock | None) -> bool:

@@ -44,7 +44,7 @@ def dismantle(lock_table: LeaseTable) -> Iterator[None]:
 
 
 def _unlink(lock: Lock) -> None:
-    items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
+    items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or ())]
     for item in items:
         lease = item.lease
         lease.sole_item = None
