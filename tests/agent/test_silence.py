@@ -141,6 +141,27 @@ def test_stopped_process_loses_its_lock_within_twice_the_ttl(machine, kind, ttl_
         wire.answer()
 
 
+@pytest.mark.parametrize("ttl_s", [1, 2, 3, 10, 60])
+def test_waiters_of_a_stopped_process_are_abandoned_within_twice_their_ttl(machine, ttl_s):
+    held(machine.process("holder"), ttl_ms=HOUR_MS)
+    wire = machine.process()
+    wire.acquire(ttl_ms=ttl_s * 1000, wait_ms=HOUR_MS)
+    stay_stopped(machine, wire, ttl_s)
+    assert not wire.process.abandoned_outlets()
+    stay_stopped(machine, wire, ttl_s)
+    assert wire.process.abandoned_outlets() == [wire]
+
+
+def test_waiter_of_a_process_that_continues_in_time_keeps_its_place(machine):
+    held(machine.process("holder"), ttl_ms=HOUR_MS)
+    wire = machine.process()
+    wire.acquire(ttl_ms=10_000, wait_ms=HOUR_MS)
+    for _ in range(5):
+        stay_stopped(machine, wire, 8)
+        assert not wire.process.abandoned_outlets()
+        wire.process.set_stopped(False)
+
+
 @pytest.mark.parametrize("listens", [False, True])
 @pytest.mark.parametrize(("ttls", "state"), [(0.5, HELD), (2, LOST)])
 def test_continued_program_keeps_its_lock_or_sees_the_loss(listens, ttls, state):

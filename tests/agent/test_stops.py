@@ -28,6 +28,22 @@ print(os.readlink("/proc/self"), flush=True)
 ctypes.PyDLL(None).getchar() if sys.argv[4] == "busy" else sys.stdin.readline()
 print(lock.held, flush=True)
 """
+WAITERS = f"""
+import asyncio, holdfast, holdfast.sync, sys
+from concurrent.futures import ThreadPoolExecutor
+url, key, name, style = sys.argv[1:]
+async def tasks():
+    async with holdfast.connect(url, key, held_by="agent") as client, client.lock(name + "/kept", ttl=60) as kept:
+        async def work():
+            async with client.lock(name, ttl={TTL_S}):
+                pass
+        await asyncio.gather(*(work() for _ in range(5)))
+        assert kept.held
+def threads():
+    with holdfast.sync.connect(url, key) as client, ThreadPoolExecutor(5) as pool:
+        [*pool.map(lambda _: client.lock(name, ttl={TTL_S}).acquire().release(), range(5))]
+asyncio.run(tasks()) if style == "tasks" else threads()
+"""
 FREEZERS = {"v1": ("freezer", "freezer.state", "FROZEN", "THAWED"), "v2": ("", "cgroup.freeze", "1", "0")}
 
 
@@ -124,6 +140,23 @@ def test_stopped_process_loses_its_lock_and_sees_that_when_it_continues(service,
         with stopped(holder.pid):
             holder.assert_lock_passes_on()
         assert not holder.finish()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("style", ["threads", "tasks"])
+def test_waiters_of_a_stopped_process_leave_together_and_return_when_it_continues(service, agent, style):
+    name = f"stops/{unique_text()}"
+    with holdfast.sync.connect(service.url, service.api_key) as rival:
+        lock = rival.lock(name).acquire()
+        with subprocess.Popen([sys.executable, "-c", WAITERS, agent.url, agent.key, name, style]) as process:
+            try:
+                wait_until(lambda: rival.get(name).waiters == 5, "the waiters", 30)
+                with stopped(process.pid):
+                    wait_until(lambda: not rival.get(name).waiters, "an empty queue", 2 * TTL_S + 2)
+                lock.release()
+                assert process.wait(30) == 0
+            finally:
+                process.kill()
 
 
 @pytest.mark.long

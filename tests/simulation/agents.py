@@ -114,9 +114,13 @@ class Machine:
         self.process.loop.call_later(SWEEP_MS / 1000, self._sweep)
 
     def _check_stops(self) -> None:
-        for process in self.agent.processes.values():
+        for process in [*self.agent.processes.values()]:
             if process.may_be_stopped:
                 process.set_stopped(process.key in self.stopped_programs)
+                for socket in process.abandoned_outlets():
+                    if socket in self.sockets:
+                        socket.reset()
+                    process.disconnected(socket)
 
     def deliver(self, event: Callable[[], None]) -> None:
         """Let the agent handle a message or the end of a socket or program, in order and as soon as it runs."""
