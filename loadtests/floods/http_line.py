@@ -18,10 +18,10 @@ class HttpLine(Line):
     @staticmethod
     def encode(request: Request, key: str) -> list[bytes]:
         if request is Request.WATCH:
-            return [_request(f"GET /v1/watch?name={quote(WATCHED)}", key)]
+            return [encode_request(f"GET /v1/watch?name={quote(WATCHED)}", key)]
         if request is Request.LARGE_READ:
             operations = [{"op": "get", "name": name} for name in long_names(BATCH_OPERATIONS)]
-            return [_request("POST /v1/batch", key, json.dumps({"operations": operations}))]
+            return [encode_request("POST /v1/batch", key, json.dumps({"operations": operations}))]
         return [_read(name, key) for name in NAMES]
 
     def _greeting(self) -> bytes:
@@ -33,9 +33,9 @@ class HttpLine(Line):
 
 
 def _read(name: str, key: str) -> bytes:
-    return _request("POST /v1/get", key, f'{{"name": "{name}"}}')
+    return encode_request("POST /v1/get", key, f'{{"name": "{name}"}}')
 
 
-def _request(target: str, key: str, body: str = "") -> bytes:
+def encode_request(target: str, key: str, body: str = "") -> bytes:
     headers = f"Host: localhost\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
     return f"{target} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -23,6 +24,7 @@ from holdfast.core.call import Answer, Call
 from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.limits import DEPTH_MAX, OPERATIONS_PER_BATCH_MAX
 from holdfast_common.protocol.tenants import PLANS
+from loadtests.floods.http_line import encode_request
 
 FREE = PLANS["free"].quotas
 HTTP_CALLERS = 8
@@ -117,7 +119,24 @@ async def renew_over_http(tenant: Tenant) -> None:
     """Renew one lock in a loop over HTTP."""
     async with tenant.http() as http:
         grant = (await http.post("/v1/acquire", json={"name": "a", "ttl_ms": 600_000})).raise_for_status().json()
-        await tenant.repeat(lambda: http.post("/v1/renew", json={"lock_id": grant["lock_id"]}), HTTP_CALLERS)
+    # httpx would take most of a core for these requests, and so delay the quiet tenant whatever the service does.
+    url = httpx.URL(tenant.cluster.http_url)
+    request = encode_request("POST /v1/renew", tenant.api_key, json.dumps({"lock_id": grant["lock_id"]}))
+    connections = [await asyncio.open_connection(url.host, url.port) for _ in range(HTTP_CALLERS)]
+    idle = connections.copy()
+
+    async def renew_once() -> None:
+        reader, writer = connection = idle.pop()
+        writer.write(request)
+        head = await reader.readuntil(b"\r\n\r\n")
+        await reader.readexactly(int(head.partition(b"content-length:")[2].split()[0]))
+        idle.append(connection)
+
+    try:
+        await tenant.repeat(renew_once, HTTP_CALLERS)
+    finally:
+        for _, writer in connections:
+            writer.close()
 
 
 async def kept_answers(tenant: Tenant) -> None:
