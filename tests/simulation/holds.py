@@ -33,6 +33,7 @@ STOPPING_S = (0.0, 0.02, 0.2)
 STREAMS_S = (0.01, 0.1, 1.0)
 """The times after which a proxy closes the stream of a resumable hold."""
 AGAIN_S = 0.02
+BETWEEN_ROUNDS_S = (0.0, 0.0, 0.05, 0.5)
 HEARTBEATS = f"{MEDIA_TYPE}; heartbeat=1"
 LIMITED = f"{HEARTBEATS}; max-step=0"
 ACCEPTED = ("", HEARTBEATS, GRANT_MEDIA_TYPE, f"{GRANT_MEDIA_TYPE}, {HEARTBEATS}")
@@ -179,10 +180,12 @@ class HoldCaller(Caller):
         copies: list[_Events] = []
         event = None
         try:
-            while event is None and len(copies) < (COPIES_MAX if once else 1):
+            for _ in range(COPIES_MAX if once else 1):
                 try:
                     async with asyncio.timeout(wait_s + ANSWER_S):
-                        event = await self._open(hold, "hold", {**fields, "metadata": self._what}, once, accept=accept)
+                        request = {**fields, "metadata": self._what}
+                        event = await self._wait(hold, request, once, accept, copies, has_rounds=step.limits_renewals)
+                    break
                 except (TimeoutError, NoAnswer):
                     pass
                 finally:
@@ -205,6 +208,23 @@ class HoldCaller(Caller):
         if mode and not hold.secret:
             self._watch.violate("a resumable hold can be resumed", f"{self._what} got no secret")
         self._count("resumable hold" if mode else "hold by a connection")
+
+    async def _wait(
+        self, hold: _Hold, fields: Fields, once: str, accept: str, copies: list[_Events], *, has_rounds: bool
+    ) -> _Event:
+        """Request the lock, and repeat the request through any router after each round. Add these to ``copies``."""
+        has_rounds = has_rounds and LIMITED in accept
+        event = await self._open(hold, "hold", fields, once, accept=accept + ("; waited=0" if has_rounds else ""))
+        sent = hold.stream.sent
+        while event.name == "repeat":
+            copies.append(hold.stream)
+            self._count("wait repeated after its round")
+            await asyncio.sleep(self._chance.choice(BETWEEN_ROUNDS_S))
+            waited_ms = int(min(now - then for now, then in zip(clocks(self._process), sent, strict=True)))
+            repeat = f"{accept}; waited={max(waited_ms, 0)}; pass={event.fields['pass']}"
+            event = await self._open(hold, "hold", fields, once, accept=repeat)
+            hold.stream.sent = sent
+        return event
 
     async def _resume(self, hold: _Hold, step: Step, through: RouterMachine | None = None) -> _Event:
         fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}

@@ -315,6 +315,10 @@ class Run:
         patches.enter_context(rebalancing(self.world, self.plan.rebalance_s))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
+        if self.plan.clients:  # Their waits last for only a few seconds.
+            patches.enter_context(
+                mock.patch.multiple("holdfast_router.operations.rounds", ROUND_MS_MIN=100, PARKED_S=0.4)
+            )
         if self.plan.changes:
             patches.enter_context(mock.patch("holdfast_shard.node.cluster.old_copies.EXCHANGE_S", 0.5))
             patches.enter_context(mock.patch("holdfast_shard.node.control.moves.RETRY_SLOT_S", 0.3))

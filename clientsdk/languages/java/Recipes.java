@@ -321,7 +321,8 @@ public final class Recipes {
             long now = Holdfast.now();
             if (attempt == 1) called = now;
             // The elapsed time lets the router keep a repeated request out of a later window.
-            String[] headers = {"Idempotency-Key", key, "Accept", "application/json, text/event-stream; heartbeat=2; elapsed=" + (now - called)};
+            String accept = "application/json, text/event-stream; heartbeat=2; elapsed=" + (now - called) + Holdfast.FIRST_ROUND;
+            String[] headers = {"Idempotency-Key", key, "Accept", accept};
             if (notDue == null) return holdfast.new Stream("/v1/once", body, headers);
             return holdfast.new Stream(unanswered.iterator().next(), "/v1/once", body, headers).expectWithin(Holdfast.UNHEARD);
         }

@@ -100,6 +100,11 @@ class Groups:
         return any(dispatch.is_level_too_low for dispatch in self._dispatches.values())
 
     @property
+    def cluster_level(self) -> int:
+        """The level that all groups have reached, or 0 if it is not known. An upgrade raises the meta group last."""
+        return self._dispatches[META_GROUP].level if META_GROUP in self._dispatches else 0
+
+    @property
     def dispatches(self) -> list[GroupDispatch]:
         """The dispatch state of every group, for metrics."""
         return list(self._dispatches.values())

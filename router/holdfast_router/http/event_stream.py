@@ -14,6 +14,7 @@ from holdfast.errors import InvalidArgument
 from ..operations.holdings import Holding, Lost
 from ..operations.recipe_requests import Observed
 from ..operations.requests import Grant, LockState
+from ..operations.rounds import RoundEnded
 from ..operations.streams import Coverage
 
 PATH: Final = "/v1/watch"
@@ -50,10 +51,17 @@ GRANT_DESCRIPTION: Final = (
     "after 0.5 s gets a stream of comments, followed by its result as a `granted` or `problem` event. Such a "
     "request may wait for 24 hours. If a resumable hold without `max-step` has waited for more than five minutes, its "
     "grant has an `expires_in_ms` of 0 and its stream ends after two renewals: resume the hold before you use it."
+    " With `waited=0` in the same entry and an Idempotency-Key, a long wait ends with a `repeat` event after its TTL, "
+    "or after 15 s if that is longer. Send the same request again at once, with `waited` set to the milliseconds since "
+    "the first one and with the event's `pass`. A waiter that does not leaves the queue 10 s later."
 )
 _EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
 _MAX_STEP: Final = re.compile(r"text/event-stream[^,]{0,64};\s*max-step=([^,;\s]*)", re.IGNORECASE)
-_ELAPSED: Final = re.compile(r"text/event-stream[^,]{0,64};\s*elapsed=([^,;\s]*)", re.IGNORECASE)
+_PASS: Final = re.compile(r"text/event-stream[^,]{0,128};\s*pass=([^,;\s]*)", re.IGNORECASE)
+_AGES: Final = {
+    name: re.compile(rf"text/event-stream[^,]{{0,64}};\s*{name}=([^,;\s]*)", re.IGNORECASE)
+    for name in ("elapsed", "waited")
+}
 ELAPSED_DIGITS_MAX: Final = 11
 _MILLISECONDS: Final = re.compile(r"[0-9]{1,19}")
 
@@ -67,14 +75,25 @@ def max_step_ms(accept: str) -> int | None:
     return int(found[1])
 
 
-def elapsed_ms(accept: str) -> int:
-    """Return the parameter ``elapsed`` of an Accept header, or 0. Raises ``InvalidArgument``."""
-    if (found := _ELAPSED.search(accept)) is None:
-        return 0
+def age_ms(accept: str, name: str) -> int | None:
+    """Return the parameter ``elapsed`` or ``waited`` of an Accept header, if it has one. Raises ``InvalidArgument``."""
+    if (found := _AGES[name].search(accept)) is None:
+        return None
     if not _MILLISECONDS.fullmatch(found[1]) or len(found[1]) > ELAPSED_DIGITS_MAX:
         expected = f"an integer number of milliseconds with up to {ELAPSED_DIGITS_MAX} digits"
-        raise InvalidArgument(f"elapsed must be {expected}, got {found[1][:24]!r}")
+        raise InvalidArgument(f"{name} must be {expected}, got {found[1][:24]!r}")
     return int(found[1])
+
+
+def round_pass(accept: str) -> str:
+    """Return the parameter ``pass`` of an Accept header, or an empty string."""
+    found = _PASS.search(accept)
+    return found[1] if found else ""
+
+
+async def repeat_events(ended: RoundEnded) -> AsyncGenerator[bytes, None]:
+    """Yield the event that ends a round of a wait."""
+    yield event("repeat", {"pass": ended.round_pass})
 
 
 async def watch_events(states: AsyncIterator[LockState | Coverage | Observed]) -> AsyncGenerator[bytes, None]:

@@ -136,7 +136,7 @@ class CachedResult:
 
     result: Struct
     age_ms: float
-    """The time between the arrival of the first attempt and the arrival of this one. It is 0 for the first attempt."""
+    """The time between the start of the first attempt and the start of this one. It is 0 for the first attempt."""
     record_delivery: Callable[[bool], None]
     """A callback that must be called exactly once, with True if the client of this attempt received the response."""
 
@@ -205,7 +205,7 @@ class IdempotencyCache:
         except BaseException:
             self._record_delivery(entry, False)
             raise
-        return CachedResult(result, caller.arrived_ms - entry.caller.arrived_ms, partial(self._record_delivery, entry))
+        return CachedResult(result, caller.started_ms - entry.caller.started_ms, partial(self._record_delivery, entry))
 
     async def _wait_for_outcome(self, entry: _Entry) -> _Outcome:
         try:

@@ -1,4 +1,5 @@
-"""Session handles, cursors and receipts as signed strings, which callers cannot modify or use with another tenant.
+"""Session handles, cursors, receipts and passes as signed strings, which callers cannot modify or use with another
+tenant.
 
 The structs are encoded by position, and routers of other releases read them. Only append fields, each with a default.
 """
@@ -100,6 +101,13 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=MARK_TTL_MS_MAX)]
 
 
+class RoundPass(msgspec.Struct, array_like=True, frozen=True):
+    """The request id of a wait, and the Unix time at which its caller must repeat it."""
+
+    request: bytes
+    ends_at_ms: int
+
+
 class TextSigner:
     """Signs and verifies values with a per-tenant key that is derived from the cluster secret."""
 
@@ -127,4 +135,10 @@ class TextSigner:
 SESSION_PREFIX: Final = "hfs1"
 CURSOR_PREFIX: Final = "hfc1"
 RECEIPT_PREFIX: Final = "hfr1"
-_PURPOSES: Final = {SESSION_PREFIX: b"session", CURSOR_PREFIX: b"cursor", RECEIPT_PREFIX: b"receipt"}
+ROUND_PREFIX: Final = "hfp1"
+_PURPOSES: Final = {
+    SESSION_PREFIX: b"session",
+    CURSOR_PREFIX: b"cursor",
+    RECEIPT_PREFIX: b"receipt",
+    ROUND_PREFIX: b"pass",
+}

@@ -104,7 +104,7 @@ def error_of(client: Client, cluster: LocalCluster, url: str | None, **variables
 
 
 class Worker(Program):
-    """A client's program, with a lock of its own."""
+    """A client's program, by default with a lock of its own."""
 
     def __init__(
         self,
@@ -112,6 +112,7 @@ class Worker(Program):
         cluster: LocalCluster,
         url: str = "",
         *,
+        name: str = "",
         step_s: float = 0.05,
         prefix: Sequence[str | Path] = (),
         **variables: str,
@@ -119,7 +120,7 @@ class Worker(Program):
         self._cluster = cluster
         self._id = uuid.uuid4().hex
         self._finish = client.folder / self._id
-        self.name = f"{client.name}/{self._id}"
+        self.name = name or f"{client.name}/{self._id}"
         command = [*prefix, *client.command, self.name, TTL_S, step_s, self._finish]
         super().__init__(list(map(str, command)), cluster, url, subprocess.PIPE, WORKER_ID=self._id, **variables)
 
