@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import unicodedata
+
 import msgspec
 import pytest
 from hypothesis import example, given
@@ -30,7 +32,15 @@ from holdfast_common.protocol.frames import (
     encode,
 )
 from holdfast_common.protocol.limits import NAME_BYTES_MAX, SLOTS, TOKEN_MAX
-from holdfast_common.protocol.names import check_name, slot_of, tag_of
+from holdfast_common.protocol.names import (
+    SEPARATORS,
+    check_name,
+    count_prefixes,
+    has_control_character,
+    prefixes_of,
+    slot_of,
+    tag_of,
+)
 from holdfast_common.protocol.security.lockid import LockID, parse_lock_id
 from holdfast_common.protocol.security.signing import sign, signing_key
 
@@ -75,6 +85,16 @@ def test_any_string_is_either_a_valid_lock_name_or_raises_invalid_name(name: str
         return
     assert 0 < len(name.encode()) <= NAME_BYTES_MAX
     assert 0 <= slot_of(2, name) < SLOTS
+
+
+def test_control_characters_are_exactly_those_of_unicode() -> None:
+    for character in map(chr, range(0x11000)):
+        assert has_control_character(f"a🔒{character}ü") == (unicodedata.category(character) == "Cc")
+
+
+@given(st.text([*SEPARATORS, *"a{}ü\n"]))
+def test_count_of_prefixes_equals_length_of_their_list(name: str) -> None:
+    assert count_prefixes(name) == len(prefixes_of(name))
 
 
 @pytest.mark.parametrize(

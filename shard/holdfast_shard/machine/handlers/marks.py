@@ -7,7 +7,7 @@ from typing import Final
 from holdfast_common.protocol.frames import MarkKind, Status
 from holdfast_common.protocol.levels import is_lifted
 from holdfast_common.protocol.limits import DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
-from holdfast_common.protocol.names import prefixes_of
+from holdfast_common.protocol.names import count_prefixes
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     CACHE,
@@ -171,6 +171,6 @@ def _mark_error(name: str, kind: int, value: int, ttl: int) -> Answer | None:
         return invalid(f"the value of a mark is 0 to {TOKEN_MAX}")
     if not 0 <= ttl <= MARK_TTL_MS_MAX:
         return invalid(f"a mark is kept for at most {MARK_TTL_MS_MAX} ms, or with 0 for ever")
-    if kind == OFFER and not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
+    if kind == OFFER and not 1 <= count_prefixes(name) <= DEPTH_MAX:
         return invalid(f"an offered name has 1 to {DEPTH_MAX} of the separators '/' and ':', as in 'orders/17'")
     return None
