@@ -8,6 +8,7 @@ from holdfast.core.base_hold import HELD, LOST, WAITING, outlives_loss
 from holdfast.core.call import NullWaiter
 from holdfast.core.confirmations import CONFIRMATION_TTL_MS
 from holdfast.core.delegated import DelegatedHold
+from holdfast.core.lease import GroupClient
 from holdfast.core.runtime import Waiter, complete
 from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost
@@ -42,6 +43,10 @@ class OwnLock(HeldLock):
         hold.is_id_exposed = False
         self.quiet_grants: QuietGrants | None = None
         """The quiet grants that this grant belongs to, if the process may release it without a response."""
+
+    @property
+    def group(self) -> GroupClient:
+        return self.hold.group
 
     @staticmethod
     def acquire(process: ProcessLocks, request: Acquire, reply: Reply) -> None:

@@ -109,7 +109,7 @@ class Slots:
             self._check_step(group, machine, before, touched)
         if has_step or group not in self._compared:
             self._compared.add(group)
-            found = {slot for slot, is_owned in enumerate(machine._lock_table.owned_slots) if is_owned}
+            found = {slot for slot, is_owned in enumerate(machine._lock_table.ownership.owned) if is_owned}
             expected = {slot for slot, owner in enumerate(self.owners) if owner == group} - self._in_transit.keys()
             if found != expected:
                 self._watch.violate(ONE_OWNER, f"group {group} is wrong about slot {min(found ^ expected)}")

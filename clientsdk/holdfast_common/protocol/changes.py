@@ -145,6 +145,10 @@ class SetClusterWithPools(SetCluster, frozen=True, tag="cluster.set:pool"):
     """The name of the pool for new tenants that name none."""
 
 
+class SetClusterWithSplits(SetClusterWithPools, frozen=True, tag="cluster.set:split"):
+    """A change of ``groups`` that also sets the pool's ``SlotTable.splits``, which shuts out older SDKs (level 11)."""
+
+
 class CreatePool(Struct, frozen=True, tag="pool.create", forbid_unknown_fields=True):
     """A change that adds a pool. The controller then founds its groups."""
 
@@ -197,7 +201,7 @@ class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     address: str
     when_ms: int
     """The router's Unix time. It dates audit records, tenants and keys, and decides which keys have expired."""
-    action: Action | ExpiryAction | PoolAction
+    action: Action | ExpiryAction | PoolAction | SetClusterWithSplits
     expected: int = 0
     """The tenant version that the caller expects, or 0 to skip the check."""
 
@@ -212,6 +216,12 @@ class _ChangeWithoutExpiry(Change, frozen=True):
     """A change at level 5."""
 
     action: TenancyAction | ClusterAction
+
+
+class _ChangeWithoutSplits(Change, frozen=True):
+    """A change at levels 6 to 10."""
+
+    action: Action | ExpiryAction | PoolAction
 
 
 class Changed(Struct, array_like=True, frozen=True):
@@ -288,6 +298,7 @@ class AuditPage(Struct, array_like=True, frozen=True):
 
 
 decode_change = decoder(Change)
+decode_change_without_splits = decoder(_ChangeWithoutSplits)
 decode_change_without_expiry = decoder(_ChangeWithoutExpiry)
 decode_tenancy_change = decoder(_TenancyChange)
 decode_audit_filter = decoder(AuditFilter)

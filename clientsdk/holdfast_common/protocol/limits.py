@@ -236,7 +236,7 @@ MOVE_SLOTS_MAX: Final = 32
 """The most slots in one move between groups."""
 MOVE_PAUSE_MS_DEFAULT: Final = 250
 MOVE_PAUSE_MS_MAX: Final = 4000
-"""The longest time for which a move may postpone the acquires in its slots."""
+"""The longest time for which a move may postpone acquires."""
 MOVE_BYTES_MAX: Final = 1 << 20
 """The largest encoded state of the slots in one move. It always fits in a group request."""
 MOVE_ROWS_MAX: Final = 4000

@@ -192,6 +192,8 @@ class Hello(Struct, array_like=True):
     """The version of an administration client. Its ``agent`` is exactly "admin"."""
     reports_failures: bool = False
     """Whether the client reports its failed calls in REJECTED, so that the router need not count their attempts."""
+    follows_redirects: bool = False
+    """Whether the client finds a name that has stayed behind when its slot moved (``SlotTable.splits``)."""
 
     def __repr__(self) -> str:
         return redacted_repr(self, "key")
@@ -285,6 +287,9 @@ class SlotTable(Struct, array_like=True, frozen=True):
 
     version: int
     groups: bytes
+    splits: bool = False
+    """Whether names may stay behind when their slot moves (level 11 and later). It never becomes false again. Only
+    clients that follow redirects get such a table."""
 
 
 def slot_owners(table: SlotTable) -> list[int]:
@@ -440,6 +445,8 @@ class WatchUpdate(Struct, array_like=True):
     views: list[LockView]
     refusal: Refusal | None = None
     """The reason that the watch failed, if it did. Routers forward only errors that a retry would not fix."""
+    left: list[str] = msgspec.field(default_factory=list)
+    """The locks that have moved to another group, which alone knows their state from now on."""
 
 
 decode_hello = decoder(Hello)

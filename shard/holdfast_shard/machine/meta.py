@@ -29,9 +29,11 @@ from holdfast_common.protocol.changes import (
     Changed,
     CreateJoinToken,
     Note,
+    SetClusterWithSplits,
     decode_audit_filter,
     decode_change,
     decode_change_without_expiry,
+    decode_change_without_splits,
     decode_tenancy_change,
 )
 from holdfast_common.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument
@@ -58,6 +60,7 @@ from holdfast_common.protocol.levels import (
     POOLS_AND_KEY_EXPIRY_LEVEL,
     PORTABLE_TEXT_LEVEL,
     SEPARATE_TENANTS_LEVEL,
+    SPLIT_SLOTS_LEVEL,
     STAMPS_LEVEL,
     USAGE_LEVEL,
 )
@@ -71,7 +74,7 @@ from holdfast_common.protocol.messages import (
     decode_meta,
     slot_counts,
 )
-from holdfast_common.protocol.tenants import DEFAULT_POOL, OPERATOR, Quotas
+from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME, OPERATOR, Quotas
 from holdfast_common.protocol.usage import (
     TENANTS_PER_READ_MAX,
     WITH_KEYS,
@@ -87,7 +90,16 @@ from .meta_state.joins import Join, decode_join
 from .meta_state.key_use import KeyUse
 from .meta_state.layout import LayoutState, decode_arrangement
 from .meta_state.quota_shares import PoolMembership, QuotaShares, ShareRow, decode_report, decode_share_rows
-from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_valid_move, may_begin, table_after
+from .meta_state.slot_moves import (
+    Move,
+    MoveEnd,
+    MoveLog,
+    SplittingMove,
+    decode_move_record,
+    is_valid_move,
+    may_begin,
+    table_after,
+)
 from .meta_state.tenancy import Tenancy, stored_tenant
 from .meta_state.text_rules import TextRules
 from .records import NEVER_RESTORED, MetaHead, Restored
@@ -315,6 +327,8 @@ class MetaMachine(BaseMachine):
             self._record = replace(self._record, version=version)
             if self.layout.version == version:
                 self._on_layout_changed()
+            if isinstance(change.action, SetClusterWithSplits):
+                self._allow_splits(change.action.pool or DEFAULT_POOL_NAME)
             tenant = self.tenancy.tenants.get(response.tenant)
             if tenant is None:
                 self.quota_shares.remove(response.tenant)
@@ -326,6 +340,11 @@ class MetaMachine(BaseMachine):
                     attribute(error, tenant.number)
                     raise
         return response
+
+    def _allow_splits(self, pool_name: str) -> None:
+        pool = next(each for each in self.pools if each.name == pool_name)
+        if not pool.table.splits:
+            self._set_table(pool, SlotTable(pool.table.version + 1, pool.table.groups, splits=True), self.version)
 
     def _on_arrange(self, encoded: bytes) -> int:
         """Apply the controller's updates to the layout, such as new voters, zones and groups."""
@@ -353,6 +372,8 @@ class MetaMachine(BaseMachine):
             return Status.INVALID
         if isinstance(record, MoveEnd):
             return self._end_move(record)
+        if isinstance(record, SplittingMove) and self.level < SPLIT_SLOTS_LEVEL:
+            return Status.INVALID
         if not may_begin(self._layout.moves, record):
             return Status.STALE
         if not any(is_valid_move(record, pool.table, pool.groups) for pool in self.pools):
@@ -369,18 +390,16 @@ class MetaMachine(BaseMachine):
             return Status.INVALID
         self._layout.moves = MoveLog(move.number)
         if end.slots:
-            pools = [
-                replace(pool, table=table_after(pool.table, end.slots, move.target))
-                if move.target in pool.groups
-                else pool
-                for pool in self.pools
-            ]
-            self._record = replace(
-                self._record, version=self.version + 1, table=pools[DEFAULT_POOL].table, added_pools=tuple(pools[1:])
-            )
+            pool = next(each for each in self.pools if move.target in each.groups)
+            self._set_table(pool, table_after(pool.table, end.slots, move.target), self.version + 1)
             self.quota_shares.transfer_moved_quota(move.number, move.source, move.target, end.held)
         self._on_slots_changed()
         return Status.OK
+
+    def _set_table(self, pool: PoolRecord, table: SlotTable, version: int) -> None:
+        if table != pool.table:
+            default, *added = (replace(pool, table=table) if each == pool else each for each in self.pools)
+            self._record = replace(self._record, version=version, table=default.table, added_pools=tuple(added))
 
     def _on_quota_report(self, encoded: bytes) -> int:
         try:
@@ -542,8 +561,14 @@ class MetaMachine(BaseMachine):
 def _stored_fields(record: MetaRecord) -> tuple[object, ...]:
     """Return the fields of the cluster record that snapshots and digests contain. Key expiries have their own rows."""
     tenants = tuple(stored_tenant(tenant) for tenant in record.tenants)
-    fields = (record.version, record.cluster, record.nodes, record.groups, record.table, tenants)
-    return (*fields, {}, record.added_pools) if record.added_pools else fields
+    fields = (record.version, record.cluster, record.nodes, record.groups, _stored_table(record.table), tenants)
+    pools = [(pool.number, pool.name, pool.groups, _stored_table(pool.table)) for pool in record.added_pools]
+    return (*fields, {}, pools) if pools else fields
+
+
+def _stored_table(table: SlotTable) -> object:
+    """Return the fields of a slot table, which are those of level 10 until it splits."""
+    return table if table.splits else (table.version, table.groups)
 
 
 def _in_parts(shares: Iterator[ShareRow], count: int) -> Iterator[list[ShareRow]]:
@@ -553,7 +578,7 @@ def _in_parts(shares: Iterator[ShareRow], count: int) -> Iterator[list[ShareRow]
 
 def _decode_change_at(level: int, encoded: bytes) -> Change:
     if level >= POOLS_AND_KEY_EXPIRY_LEVEL:
-        return decode_change(encoded)
+        return decode_change(encoded) if level >= SPLIT_SLOTS_LEVEL else decode_change_without_splits(encoded)
     return decode_change_without_expiry(encoded) if level >= CLUSTER_ACTIONS_LEVEL else decode_tenancy_change(encoded)
 
 

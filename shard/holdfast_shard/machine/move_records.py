@@ -9,11 +9,12 @@ Log entries or snapshots store the ``array_like`` structs by position. Any chang
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from holdfast_common.protocol.frames import MarkKind, Reason, decoder
+from holdfast_common.protocol.layout import Number
 from holdfast_common.protocol.levels import STAMP_MAX
 from holdfast_common.protocol.limits import (
     MARK_TTL_MS_MAX,
@@ -30,6 +31,7 @@ from holdfast_shard.machine.records import LAPSED, Job, RunTimes
 MoveNumber = Annotated[int, Meta(ge=1, lt=1 << 62)]
 TenantNumber = Annotated[int, Meta(ge=1)]
 Token = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
+Group = Annotated[int, Meta(ge=1, le=SLOTS)]
 Slot = Annotated[int, Meta(ge=0, lt=SLOTS)]
 Slots = Annotated[tuple[Slot, ...], Meta(max_length=MOVE_SLOTS_MAX)]
 
@@ -144,7 +146,37 @@ class EndOldClaims(_Tagged, frozen=True, tag="end_old_claims"):
     move: MoveNumber
 
 
-MoveStep = PauseSlots | ExportSlots | ImportSlots | EndOldClaims
+class PauseNames(_Tagged, frozen=True, tag="pause_names"):
+    """The step in which the source stops accepting acquires of the busy names in these slots (level 11 and later)."""
+
+    move: MoveNumber
+    slots: Slots
+    pause_ms: Annotated[int, Meta(ge=0, le=MOVE_PAUSE_MS_MAX)]
+
+
+class ExportNames(_Tagged, frozen=True, tag="export_names"):
+    """The step in which the source ends the pause and gives up its quiet names in these slots (level 11 and later).
+
+    Each slot belongs to the source, which gives it up, or to the target, in which case stragglers follow it.
+    """
+
+    move: MoveNumber
+    slots: Slots
+    source: Group
+    target: Group
+
+
+class ImportNames(ImportSlots, frozen=True, tag="import_names"):
+    """The export that :class:`ExportNames` builds. Each of its slots is in ``left_behind`` or in ``followers``."""
+
+    source: Number = 0
+    left_behind: dict[Slot, dict[Number, Group]] = {}
+    """The slots that change their owner, each with the keys that do not come along and the groups that have them."""
+    followers: dict[Slot, list[Number]] = {}
+    """The target's own slots, each with the keys of the stragglers that arrive."""
+
+
+MoveStep = PauseNames | ExportNames | ImportNames | PauseSlots | ExportSlots | ImportSlots | EndOldClaims
 
 
 class MoveResult(Struct, array_like=True, frozen=True):
@@ -152,7 +184,7 @@ class MoveResult(Struct, array_like=True, frozen=True):
 
     move: int = 0
     slots: tuple[int, ...] = ()
-    """The slots that the group has given up or taken."""
+    """The slots in which the group has given up or taken names."""
     held: dict[int, int] = {}
     """The quota of held locks that has moved with the slots, by tenant."""
     stayed: dict[int, Obstacle] = {}
@@ -162,6 +194,7 @@ class MoveResult(Struct, array_like=True, frozen=True):
 class Pause(Struct, array_like=True, frozen=True):
     move: int = 0
     slots: tuple[int, ...] = ()
+    """The slots that are paused whole. ``Ownership.paused`` has the keys that are paused singly."""
     until: int = 0
     """The end of the pause on the group clock."""
 
@@ -186,14 +219,25 @@ class MoveStatus(Struct, frozen=True):
     """The move whose pause the group has applied, until its export. Otherwise 0."""
     pause_left_ms: int = 0
     busy: int = 0
-    """The number of paused slots that are not quiet yet."""
+    """The number of paused keys or slots that are not quiet yet."""
     closed_ms: int = 0
     """The time for which the group is still closed after a restore. It exports nothing in that time."""
     old_claims: tuple[tuple[int, str], ...] = ()
     """The (tenant, API key id) of some clients whose claims keep the group from exporting. The id may be empty."""
     claims_to_end: int = 0
     """The move for which the group awaits :class:`EndOldClaims`, or 0."""
+    stragglers: int = 0
+    """The number of stragglers that the group serves."""
+    level: int = 0
+    """The group's level, or 0 if its leader runs 0.12.0."""
+
+
+class ReadySlots(Struct, frozen=True):
+    """Some slots in which a move would take names from a group."""
+
+    now: list[int]
+    after_pause: list[int]
 
 
 decode_move_step: Callable[[bytes], MoveStep] = decoder(MoveStep)  # type: ignore[arg-type]  # msgspec accepts unions
-decode_import: Final = decoder(ImportSlots)
+decode_import: Callable[[bytes], ImportSlots] = decoder(ImportSlots | ImportNames)  # type: ignore[arg-type]

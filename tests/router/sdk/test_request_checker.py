@@ -161,7 +161,7 @@ def test_watch_is_checked_for_valid_name_group_and_permission() -> None:
 
     def code(principal: Principal, name: str, prefix: bool = False) -> type[Exception] | None:
         try:
-            table.check_watch(principal, 1, encode(WatchRequest(name, prefix)))
+            table.check_watch(principal, encode(WatchRequest(name, prefix)))
         except Rejected as error:
             return type(error)
         return None
@@ -172,4 +172,4 @@ def test_watch_is_checked_for_valid_name_group_and_permission() -> None:
     assert [code(narrow, name) for name in ("orders/1", "mine")] == [None, Forbidden]
     assert code(operator, "mine") == Forbidden
     with pytest.raises(BadMessage):
-        table.check_watch(CALLER, 1, b"\xc1")
+        table.check_watch(CALLER, b"\xc1")

@@ -10,12 +10,14 @@ from collections.abc import Callable
 from heapq import nsmallest
 from typing import Final
 
+from holdfast_common.protocol.names import has_tag, slot_of
 from holdfast_shard.machine.failures import attribute
-from holdfast_shard.machine.table.lease_table import CANCELLED
+from holdfast_shard.machine.table.lease_table import CANCELLED, EXPIRED
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import Lock, Tenant
 from holdfast_shard.machine.table.work import (
     END_CLAIMS,
+    END_MOVED_CLAIMS,
     GRANT_NEXT,
     GRANT_TO_CLAIM,
     RECALL,
@@ -28,7 +30,7 @@ from holdfast_shard.machine.table.work import (
 STEPS_PER_TURN: Final = 50
 """The number of steps spent on one tenant's tasks before the next tenant gets a turn."""
 CLAIMS_PER_TASK: Final = 100
-"""The number of old claims that are cancelled after one search of a tenant's waiting claims."""
+"""The number of claims that are ended after one search of a tenant's waiting claims."""
 
 
 class Backlog:
@@ -101,6 +103,31 @@ class Backlog:
             lock_table.recall_all(tenant)
         elif kind == END_CLAIMS:
             self._end_legacy_claims(tenant, span)
+        elif kind == END_MOVED_CLAIMS:
+            self._end_moved_claims(tenant)
+
+    def _end_moved_claims(self, tenant: Tenant) -> None:
+        """End the claims that wait under a tag that has left. After ``EXPIRED``, their clients ask again."""
+        lock_table = self._lock_table
+        moved = {
+            waiter.arrival: waiter
+            for prefix, pool in tenant.claim_pools.items()
+            if pool.queue is not None and self._has_left(tenant.number, prefix)
+            for waiter in pool.queue
+            if not lock_table.has_wait_ended(waiter)
+        }
+        searched = len(tenant.claim_pools) + len(moved)
+        lock_table.work_budget.steps_left -= min(len(moved), CLAIMS_PER_TASK) + searched // CLAIMS_PER_TASK
+        for arrival in nsmallest(CLAIMS_PER_TASK, moved):
+            lock_table.end_ticket(moved[arrival], EXPIRED)
+            lock_table.drop_if_free(moved[arrival].lock)
+        if len(moved) > CLAIMS_PER_TASK:
+            lock_table.work_budget.defer(tenant.number, (END_MOVED_CLAIMS, 0, ""))
+
+    def _has_left(self, tenant: int, pool_key: str) -> bool:
+        """Return whether a pool's claims wait under a tag that another group has. The key of a list starts a line."""
+        is_tag = not pool_key.startswith("\n") and has_tag(pool_key)
+        return is_tag and not self._lock_table.ownership.has_name(tenant, slot_of(tenant, pool_key), pool_key)
 
     def _end_legacy_claims(self, tenant: Tenant, span: ArrivalRange) -> None:
         """Cancel the waiting claims of clients too old to follow moved slots, up to the last arrival in ``span``."""

@@ -80,9 +80,13 @@ class Claims:
         if refusal is not None:
             return refusal
         slots = [slot_of(tenant.number, name) for name in names]
-        if not self._owns_slots(tenant, slots, prefix):
-            # An old client would repeat the claim in this group for ever.
-            return RETRY if follows_table else invalid("the names of a claim belong to the group that it is sent to")
+        elsewhere = self._names_elsewhere(tenant.number, slots, names, prefix)
+        if elsewhere and follows_table:
+            redirects = lock_table.redirects(tenant.number, elsewhere)
+            client.note_redirects(seq, redirects)
+            return refused(Status.MOVED, redirects)
+        if elsewhere:  # An old client would repeat the claim in this group for ever.
+            return invalid("the names of a claim belong to the group that it is sent to")
         for slot, name in zip(slots, names, strict=True):
             self._expiry.expire_name(tenant, slot, name)
         # Serve the waiting claims first, so that this one cannot overtake them.
@@ -117,12 +121,14 @@ class Claims:
             lock_table.recall_unused(lock)
         return answer
 
-    def _owns_slots(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
-        """Return whether this group owns the slots of a claim's names or, without names, that of the prefix's tag."""
-        owned = self._lock_table.owned_slots
-        if not slots and self._lock_table.level >= SLOT_MOVES_LEVEL and tag_of(prefix) != prefix:
-            return owned[slot_of(tenant.number, prefix)] != 0
-        return all(owned[slot] for slot in slots)
+    def _names_elsewhere(self, tenant: int, slots: list[int], names: list[str], prefix: str) -> list[tuple[int, str]]:
+        """Return the (slot, name) of each of a claim's names that another group has or, without names, of its tag."""
+        if not names and self._lock_table.level >= SLOT_MOVES_LEVEL and tag_of(prefix) != prefix:
+            slots, names = [slot_of(tenant, prefix)], [prefix]
+        ownership = self._lock_table.ownership
+        return [
+            (slot, name) for slot, name in zip(slots, names, strict=True) if not ownership.has_name(tenant, slot, name)
+        ]
 
     def _may_be_unused(self, lock: Lock) -> bool:
         """Return whether a non-blocking acquire might still succeed, because the lock's only holders are an agent or

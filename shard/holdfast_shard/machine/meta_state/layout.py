@@ -22,6 +22,7 @@ from holdfast_common.protocol.changes import (
     RevokeJoinToken,
     SetCluster,
     SetClusterWithPools,
+    SetClusterWithSplits,
 )
 from holdfast_common.protocol.errors import Conflict, InvalidArgument, NotFound
 from holdfast_common.protocol.frames import Status, decoder
@@ -177,6 +178,8 @@ class LayoutState:
             layout = replace(layout, end_old_claims=bool(action.end_old_claims))
         before = _audit_view(self.current, pool.number, action)
         self._set_layout(with_pool(layout, pool), version)
+        if isinstance(action, SetClusterWithSplits):  # It changes the slot table, even if it repeats an earlier change.
+            self.current = replace(self.current, version=version)
         target = "cluster" if pool.number == DEFAULT_POOL else f"pool {pool.name}"
         return target, before, _audit_view(self.current, pool.number, action)
 

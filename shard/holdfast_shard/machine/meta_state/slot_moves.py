@@ -30,6 +30,15 @@ class Move(msgspec.Struct, array_like=True, frozen=True, tag="begin"):
     slots: Slots
 
 
+class SplittingMove(Move, frozen=True, tag="begin_splitting"):
+    """The record that opens a move in which busy names stay behind (level 11 and later).
+
+    In a slot that the target has already, the source's stragglers follow.
+    """
+
+    pauses: bool = True
+
+
 class MoveEnd(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     """The record that ends a move, when the target has imported these slots or the source has exported none."""
 
@@ -42,10 +51,10 @@ class MoveEnd(msgspec.Struct, array_like=True, frozen=True, tag="end"):
 class MoveLog(msgspec.Struct, array_like=True, frozen=True):
     last: Number = 0
     """The number of the latest move, which may be open."""
-    open: Move | None = None
+    open: Move | SplittingMove | None = None
 
 
-decode_move_record: Callable[[bytes], Move | MoveEnd] = decoder(Move | MoveEnd)  # type: ignore[arg-type]  # msgspec accepts unions
+decode_move_record: Callable[[bytes], Move | MoveEnd] = decoder(Move | SplittingMove | MoveEnd)  # type: ignore[arg-type]  # msgspec accepts unions
 decode_move_log: Final = decoder(MoveLog)
 
 
@@ -54,9 +63,12 @@ def may_begin(log: MoveLog, move: Move) -> bool:
 
 
 def is_valid_move(move: Move, table: SlotTable, lock_groups: tuple[int, ...]) -> bool:
-    """Return whether the move takes slots of its source to another of ``lock_groups``, which are one pool's."""
-    owners = slot_owners(table)
-    is_owned = all(slot < len(owners) and owners[slot] == move.source for slot in move.slots)
+    """Return whether the move is of the table's kind, and takes names of its source to another of ``lock_groups``,
+    which are one pool's."""
+    if isinstance(move, SplittingMove) != table.splits:
+        return False
+    owners, allowed = slot_owners(table), (move.source, move.target) if table.splits else (move.source,)
+    is_owned = all(slot < len(owners) and owners[slot] in allowed for slot in move.slots)
     return is_owned and move.source != move.target and {move.source, move.target}.issubset(lock_groups)
 
 
@@ -64,4 +76,4 @@ def table_after(table: SlotTable, slots: tuple[int, ...], target: int) -> SlotTa
     groups = bytearray(table.groups)
     for slot in slots:
         _OWNER.pack_into(groups, _OWNER.size * slot, target)
-    return SlotTable(table.version + 1, bytes(groups))
+    return table if groups == table.groups else SlotTable(table.version + 1, bytes(groups), table.splits)

@@ -20,6 +20,7 @@ from holdfast_common.protocol.levels import (
 from holdfast_shard.machine.move_records import MoveState
 from holdfast_shard.machine.table.account import Account, EndedHold
 from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.ownership import Ownership
 from holdfast_shard.machine.table.request_ids import PastRequest
 from holdfast_shard.machine.table.rows import (
     token_of,
@@ -31,8 +32,10 @@ from .format import (
     HISTORY,
     LOCKS,
     MOVES,
+    PAUSED_KEYS,
     REQUEST_IDS,
     SESSIONS,
+    STRAGGLERS,
     UNFREED,
     VERSION,
     VERSION_OF_LEVEL_1,
@@ -63,6 +66,7 @@ _decode_locks = decoder(list[LockRow])
 _decode_unfreed = decoder(list[tuple[int, UnfreedRow]])
 _decode_history = decoder(list[HistoryRow])
 _decode_moves = decoder(MoveState)
+_decode_keys = decoder(dict[int, int])
 _decode_request_ids = decoder(list[PastRequest])
 
 
@@ -103,6 +107,7 @@ class _SnapshotReader:
         self._history: dict[int, list[EndedHold]] = {}
         self._request_ids: dict[int, list[PastRequest]] = {}
         self._moves = MoveState()
+        self._ownership = Ownership()
         self._unfreed: dict[int, UnfreedRow] = {}
         """The items still to be freed, by their position in the freeing order."""
 
@@ -138,12 +143,16 @@ class _SnapshotReader:
                 self._request_ids[number] = _decode_request_ids(rows)
             elif kind == MOVES:
                 self._moves = _decode_moves(rows)
+            elif kind == STRAGGLERS:
+                self._ownership.set_slot(number, _decode_keys(rows), is_owned=False)  # The header has the owned slots.
+            elif kind == PAUSED_KEYS:
+                self._ownership.paused = _decode_keys(rows)
             else:
                 raise ValueError(f"the snapshot has a chunk of unknown kind {kind}")
             yield
         if globals_row is None:
             raise ValueError("the snapshot is incomplete: its header chunk is missing")
-        self._lock_table.moves = self._moves
+        self._lock_table.moves, self._lock_table.ownership = self._moves, self._ownership
         unfreed = globals_row.unfreed + [self._unfreed[index] for index in sorted(self._unfreed)]
         self._rows.unfreed_keys = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
         for client in self._clients:

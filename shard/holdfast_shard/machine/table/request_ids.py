@@ -77,6 +77,13 @@ class RequestIds:
         if len(records) > limits.REQUEST_IDS_MAX:
             self.remove(next(iter(records)))
 
+    def add_copy(self, record: PastRequest, clock: int) -> None:
+        """Add a record from another group, unless this group has a later version. A request steals before its hold
+        ends, and neither is undone."""
+        own = self._find(record.key, clock)
+        if own is None or (record.has_stolen, record.token, record.when) > (own.has_stolen, own.token, own.when):
+            self.add(record)
+
     def remove(self, key: bytes) -> None:
         record = self._steals.pop(key, None) or self._acquires.pop(key, None) or self._changes.pop(key, None)
         if record is not None:

@@ -30,6 +30,8 @@ RECALL: Final = 3
 """The task that recalls a tenant's delegated holds."""
 END_CLAIMS: Final = 4
 """The task that cancels a tenant's waiting claims that do not follow the slot table, up to an arrival number."""
+END_MOVED_CLAIMS: Final = 5
+"""The task that ends a tenant's claims that wait under a tag that has left the group (level 11 and later)."""
 
 # Stored by position. Any change to the fields needs a new level.
 Task = tuple[int, int, str]
@@ -70,9 +72,9 @@ class WorkBudget:
     def is_deferred(self, tenant: int, task: Task) -> bool:
         return tenant in self.deferred and task in self.deferred[tenant]
 
-    def slots_with_tasks(self) -> set[int]:
-        """Return the slots in which a deferred task may still grant a lock."""
-        return {slot for tasks in self.deferred.values() for _, slot, name in tasks if name}
+    def names_with_tasks(self) -> list[tuple[int, int, str]]:
+        """Return the (tenant, slot, name) of each lock that a deferred task may still grant."""
+        return [(tenant, slot, name) for tenant, tasks in self.deferred.items() for _, slot, name in tasks if name]
 
     def require_slow_path(self, tenant: Tenant) -> None:
         """Make the tenant's remaining operations in this log entry take the slow path, which checks deadlines and the

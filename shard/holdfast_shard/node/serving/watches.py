@@ -13,6 +13,7 @@ from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import LockView
 from holdfast_common.protocol.limits import WATCHED_CHANGES_MAX, WATCHES_PER_GROUP_MAX
 from holdfast_common.protocol.messages import Refusal, WatchRequest, WatchUpdate
+from holdfast_common.protocol.names import has_tag, slot_of
 from holdfast_shard.machine import Lock, LockMachine, ReadBudget
 
 WatchKey = tuple[object, int]
@@ -26,9 +27,12 @@ class _Watch:
     tenant: int
     target: str
     prefix: bool
+    slot: int | None
+    """The slot of the watched names, or None if they are spread over all slots."""
     needs_resync: bool = True
     """Whether the next notice must warn the watcher that it may have missed changes."""
     views: list[LockView] = field(default_factory=list)
+    left: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +88,8 @@ class Watches:
             text = f"too many watched names and prefixes in group {self._group} (limit: {WATCHES_PER_GROUP_MAX})"
             self._refuse(caller, request_id, Code.OVERLOADED, text)
         else:
-            self._add(_Watch(caller, request_id, message.tenant, message.name, message.prefix))
+            slot = None if message.prefix and not has_tag(message.name) else slot_of(message.tenant, message.name)
+            self._add(_Watch(caller, request_id, message.tenant, message.name, message.prefix, slot))
 
     def _refuse(self, caller: object, request_id: int, code: Code, text: str) -> None:
         self._refusals.append(Notice(caller, request_id, WatchUpdate(False, [], Refusal(code, text))))
@@ -151,6 +156,14 @@ class Watches:
                 self._to_notify[watch] = None
         self._changed[key] = lock.slot
 
+    def exported(self, slots: tuple[int, ...]) -> None:
+        """Make the watchers of a name or tag that has left read again. The response tells them where to watch."""
+        changed = set(slots)
+        for watch in self._watches.values():
+            if watch.slot in changed and not self._machine.has_name(watch.tenant, watch.slot, watch.target):
+                watch.needs_resync = True
+                self._to_notify[watch] = None
+
     def _matching_watches(self, tenant: int, name: str) -> Iterator[_Watch]:
         yield from self._names.get((tenant, name), ())
         for length, prefixes in self._prefixes.get(tenant, {}).items():
@@ -168,8 +181,9 @@ class Watches:
             self._read_changes(is_reading)
         for watch in [watch for watch in self._to_notify if is_reading(watch.caller)]:
             del self._to_notify[watch]
-            notices.append(Notice(watch.caller, watch.request, WatchUpdate(watch.needs_resync, watch.views)))
-            watch.needs_resync, watch.views = False, []
+            update = WatchUpdate(watch.needs_resync, watch.views, left=watch.left)
+            notices.append(Notice(watch.caller, watch.request, update))
+            watch.needs_resync, watch.views, watch.left = False, [], []
         return notices
 
     def _read_changes(self, is_reading: Callable[[object], bool]) -> None:
@@ -179,9 +193,10 @@ class Watches:
             view: LockView | None = None
             for watch in self._matching_watches(tenant, name):
                 self._to_notify[watch] = None
-                # If the name has moved since it changed, only its new group knows its state.
-                if not is_reading(watch.caller) or not self._machine.owns(slot):
+                if not is_reading(watch.caller):
                     watch.needs_resync = True
+                elif not self._machine.has_name(tenant, slot, name):
+                    watch.left.append(name)
                 else:
                     view = view or self._machine.view(tenant, slot, name, budget)
                     watch.views.append(view)

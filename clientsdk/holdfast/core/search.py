@@ -1,0 +1,124 @@
+"""Looks for a lock in the other groups, if the group that the client has asked does not help.
+
+A straggler is normally reached through the group of its slot. Without this search, an outage of that group, or an
+unfinished move of the slot, would keep a healthy holder from renewing, checking and releasing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from holdfast.errors import HoldfastError
+from holdfast_common.protocol.frames import Kind, Status
+from holdfast_common.protocol.redirects import redirects_in
+
+from .client import ClientCore
+from .client_number import StandaloneCaller
+from .lease import GroupClient
+
+SEARCH_AFTER_MS: Final = 250.0
+"""The time without a useful response, beyond two round trips, after which the other groups are asked."""
+_HAS_NAME: Final = (Status.OK, Status.NOT_HELD, Status.CHANGED)
+
+
+class Search:
+    """Asks every group except ``skipped`` whether it has a name, and notes the one that does as a redirect.
+
+    ``on_end`` is called once, when a group has been found or all have responded or failed.
+    """
+
+    def __init__(
+        self, core: ClientCore, name: str, token: int, skipped: GroupClient, on_end: Callable[[Search], None]
+    ) -> None:
+        self._core, self._name, self._on_end = core, name, on_end
+        self.found: GroupClient | None = None
+        self.is_held = False
+        """Whether ``token`` holds the lock in the group that was found."""
+        self.is_conclusive = True
+        """Whether every group that has ended its part has said where the name is."""
+        groups = [group for group in core.all_groups() if group is not skipped]
+        self._pending = len(groups)
+        for group in groups:
+            group.reads.call(_Probe(self, group), Kind.CHECK.value, name, 0, token or 1)
+        if not groups:
+            on_end(self)
+
+    def on_probe(self, group: GroupClient, status: int | None, detail: object) -> None:
+        """Handle a group's response, or with the status None its failure."""
+        if self.found is not None:
+            return
+        self._pending -= 1
+        if status in _HAS_NAME:
+            self.found, self.is_held = group, status != Status.NOT_HELD
+            self._core.expect(self._name, group)
+        elif not redirects_in(detail):
+            self.is_conclusive = False
+        if self.found is not None or not self._pending:
+            self._on_end(self)
+
+
+class _Probe(StandaloneCaller):
+    def __init__(self, search: Search, group: GroupClient) -> None:
+        self._search, self._group = search, group
+
+    def on_response(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None:
+        self._search.on_probe(self._group, status, detail)
+
+    def on_error(self, kind: int, error: HoldfastError) -> None:
+        self._search.on_probe(self._group, None, None)
+
+
+class Request(Protocol):
+    """An operation on a lock that may be a straggler."""
+
+    @property
+    def asked_group(self) -> GroupClient | None:
+        """The group to which the operation was last sent, or None once nobody needs its result."""
+
+    @property
+    def was_moved(self) -> bool:
+        """Whether the last response was ``MOVED``."""
+
+    def start_again(self) -> None:
+        """Send the operation anew, and ignore what becomes of the earlier attempts."""
+
+
+class Seeker:
+    """Searches for the lock of a request that gets no useful response, and sends the request to the group found.
+
+    An operation that ``ends_hold`` is sent there only if the hold is still there. Otherwise its first attempt may have
+    ended the hold before the name moved, and only that attempt's response tells.
+    """
+
+    def __init__(self, core: ClientCore, request: Request, name: str, token: int, *, ends_hold: bool) -> None:
+        self._core, self._request, self._name, self._token, self._ends_hold = core, request, name, token, ends_hold
+        self._check_later()
+
+    def _patience_ms(self, group: GroupClient) -> float:
+        return SEARCH_AFTER_MS + 2000 * group.writes.round_trip_s
+
+    def _check_later(self) -> None:
+        group = self._request.asked_group
+        if group is not None and not self._core.closing:
+            self._core.after(self._patience_ms(group), self._check)
+
+    def _check(self) -> None:
+        group = self._request.asked_group
+        if group is None or self._core.closed:
+            return
+        # A group that responds to other requests is only slow, and a search would add to the load.
+        silent_ms = self._core.clock() - max(group.writes.responded_ms, group.reads.responded_ms)
+        if self._core.connected and (self._request.was_moved or silent_ms >= self._patience_ms(group)):
+            Search(self._core, self._name, self._token, group, self._on_search_end)
+        else:
+            self._check_later()
+
+    def _on_search_end(self, search: Search) -> None:
+        if search.found is None:
+            if not search.is_conclusive:
+                self._check_later()
+        elif self._request.asked_group not in (None, search.found) and (search.is_held or not self._ends_hold):
+            self._request.start_again()

@@ -1,0 +1,309 @@
+"""Takes the rows of quiet names out of one group, and puts them into another."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from holdfast_common.protocol import limits
+from holdfast_common.protocol.frames import encode
+from holdfast_common.protocol.levels import JOB_RUNS_LEVEL, RUN_TIMES_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
+from holdfast_shard.machine.handlers.redis_keys import RedisKeys
+from holdfast_shard.machine.handlers.responses import name_error
+from holdfast_shard.machine.meta_state.quota_shares import version_after_move
+from holdfast_shard.machine.move_records import (
+    ImportSlots,
+    MovedCounter,
+    MovedJob,
+    MovedKey,
+    MovedMark,
+    MovedRequest,
+    MovedRow,
+    MovedTimedJob,
+    MoveResult,
+    Obstacle,
+    Pause,
+)
+from holdfast_shard.machine.records import LAPSED
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.request_ids import PastRequest
+from holdfast_shard.machine.table.rows import OFFER, WINDOW, Lock, Mark, held_units
+from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
+
+from .busy import count_names, key_of_lock, locks_in
+
+_ARRAY_HEAD_BYTES: Final = 4
+"""The most bytes by which the header of an empty array grows when items are added."""
+
+Import = TypeVar("Import", bound=ImportSlots)
+
+
+class Transfer:
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+        self._keys = RedisKeys(lock_table)
+
+    # Choosing slots.
+
+    def select_candidates(self, slots: list[int]) -> tuple[list[int], dict[int, Obstacle]]:
+        """Return the slots that a step may examine, and the obstacles of the others.
+
+        This bounds the work of a step, because only the first candidate may exceed ``MOVE_ROWS_MAX``.
+        """
+        if self._lock_table.closed_ms():
+            return [], dict.fromkeys(slots, "closed")
+        candidates: list[int] = []
+        obstacles: dict[int, Obstacle] = {}
+        rows_left = limits.MOVE_ROWS_MAX
+        for slot in slots:
+            rows_max = max(rows_left, 0) if candidates else limits.MOVE_SLOT_ROWS_MAX
+            size = self._count_rows(slot, rows_max)
+            if size > limits.MOVE_SLOT_ROWS_MAX:
+                obstacles[slot] = "too_large"
+            elif size > rows_max:
+                obstacles[slot] = "no_room"
+            else:
+                candidates.append(slot)
+                rows_left -= size
+        return candidates, obstacles
+
+    def _count_rows(self, slot: int, rows_max: int) -> int:
+        """Return the rows that moving a slot would handle. The result may be too low if it exceeds ``rows_max``.
+
+        Expired request ids do not count, because they can remain for ever and no operator can remove them.
+        """
+        lock_table = self._lock_table
+        tables = lock_table.locks_by_slot[slot].values()
+        if (names := count_names(lock_table, slot)) > rows_max:
+            return names
+        rows = sum(
+            len(lock.all_marks()) + (lock.redis_key is not None) or 1 for table in tables for lock in table.values()
+        )
+        requests = lock_table.request_index.get(slot, {}).values()
+        live = sum(not past_request.has_expired(lock_table.clock) for past_request in requests)
+        return rows + live // limits.MOVE_REQUEST_IDS_PER_ROW
+
+    # EXPORT.
+
+    def build_export(
+        self, empty: Import, staying: dict[int, set[int]], entry_bytes: dict[int, int], obstacles: dict[int, Obstacle]
+    ) -> Import:
+        """Fill an import with as many slots as fit in ``MOVE_BYTES_MAX``, and add the others to ``obstacles``.
+
+        ``staying`` has the slots, each with the keys that do not leave. ``entry_bytes`` is what the caller will add for
+        each. The limit applies to the whole step, because nothing could bring back names whose import is too large.
+        """
+        restored, counters = self._lock_table.restore_guards, self._export_counters()
+        empty = replace(
+            empty, stamp=self._current_stamp(), gate_floor=restored.gate_floor, window_floor=restored.window_floor
+        )
+        bytes_max = limits.MOVE_BYTES_MAX - len(encode(replace(empty, slots=tuple(staying)))) - _ARRAY_HEAD_BYTES
+        bytes_max = bytes_left = bytes_max - len(encode(counters))
+        slots: list[int] = []
+        marks: list[tuple[int, MovedMark]] = []
+        keys: list[MovedKey] = []
+        requests: list[MovedRequest] = []
+        for slot, staying_keys in staying.items():
+            locks = [lock for lock in locks_in(self._lock_table, slot) if key_of_lock(lock) not in staying_keys]
+            slot_marks, slot_keys = self._export_marks(locks), self._export_keys(locks)
+            slot_requests = self._export_requests(slot)
+            size = len(encode([*(row for _, row in slot_marks), *slot_keys, *slot_requests])) + entry_bytes.get(slot, 0)
+            if size > bytes_left:
+                obstacles[slot] = "too_large" if size > bytes_max else "no_room"
+                continue
+            bytes_left -= size
+            slots.append(slot)
+            marks += slot_marks
+            keys += slot_keys
+            requests += slot_requests
+        marks.sort(key=lambda pair: (pair[1].tenant, pair[0]))
+        requests.sort(key=lambda row: (-row.age_ms, row.tenant, row.key))
+        rows = (*counters, *(row for _, row in marks), *keys, *requests)
+        return replace(empty, slots=tuple(slots), rows=rows) if slots else empty
+
+    def _current_stamp(self) -> int:
+        """Return the timestamp that corresponds to the group clock, or 0 if no leader has written one."""
+        lock_table = self._lock_table
+        return min(lock_table.wall_ms() // 1000, STAMP_MAX) if lock_table.stamp else 0
+
+    def _export_counters(self) -> list[MovedCounter]:
+        """Return the token counters that the group's timestamp does not cover."""
+        floor = self._lock_table.stamp << TOKENS_PER_SECOND_BITS
+        return [
+            MovedCounter(tenant_number, tenant.last_token)
+            for tenant_number, tenant in sorted(self._lock_table.tenants.items())
+            if tenant.last_token > floor and not tenant.is_deleted
+        ]
+
+    def _export_marks(self, locks: list[Lock]) -> list[tuple[int, MovedMark]]:
+        """Return the live marks, each with its position among the tenant's offers or 0."""
+        clock = self._lock_table.clock
+        return [
+            (mark.arrival, _moved_mark(mark, clock))
+            for lock in locks
+            for mark in lock.all_marks()
+            if not 0 < mark.expires_at <= clock and not lock.tenant.is_deleted
+        ]
+
+    def _export_keys(self, locks: list[Lock]) -> list[MovedKey]:
+        keys = (lock.redis_key for lock in locks if not lock.tenant.is_deleted)
+        return [self._keys.export_key(key) for key in keys if key is not None]
+
+    def _export_requests(self, slot: int) -> list[MovedRequest]:
+        """Return the slot's unexpired records of request ids, so that the target recognizes retries.
+
+        A record does not tell its name, so each group that has names in the slot gets a copy.
+        """
+        lock_table, clock = self._lock_table, self._lock_table.clock
+        return [
+            MovedRequest(
+                tenant=tenant,
+                slot=slot,
+                key=key,
+                age_ms=clock - past_request.when,
+                is_steal=past_request.is_steal,
+                has_robbed=past_request.has_stolen,
+                token=past_request.token,
+                status=past_request.status,
+            )
+            for (tenant, key), past_request in lock_table.request_index.get(slot, {}).items()
+            if not past_request.has_expired(clock) and not lock_table.tenants[tenant].is_deleted
+        ]
+
+    def give_up(self, export: ImportSlots, obstacles: dict[int, Obstacle]) -> None:
+        """Store an export and remove its rows. The caller has already taken its names from the group's ownership."""
+        lock_table = self._lock_table
+        for slot in export.slots:
+            self._drop_rows(slot)
+        if lock_table.observer is not None:
+            lock_table.observer.exported(export.slots)
+        held = _held_by_tenant(export.rows)
+        self._shift_quota_shares(held, -1, version_after_move(export.move) - 1)
+        self._finish(MoveResult(export.move, export.slots, held, dict(sorted(obstacles.items()))))
+        lock_table.moves.exported = encode(export)
+
+    def _drop_rows(self, slot: int) -> None:
+        lock_table = self._lock_table
+        for lock in list(locks_in(lock_table, slot)):
+            if not lock_table.ownership.has_name(lock.tenant.number, slot, lock.name):
+                if lock.redis_key is not None:
+                    self._keys.drop_exported(lock.redis_key)
+                for mark in lock.all_marks():
+                    lock_table.remove_mark(mark)
+        if slot not in lock_table.ownership.stragglers:
+            for tenant_number, key in list(lock_table.request_index.get(slot, ())):
+                lock_table.tenants[tenant_number].request_ids.remove(key)
+
+    def _finish(self, result: MoveResult) -> None:
+        self._lock_table.moves.last, self._lock_table.moves.pause = result, Pause()
+        self._lock_table.ownership.paused = {}
+
+    def _shift_quota_shares(self, held: dict[int, int], sign: int, version: int = 0) -> None:
+        """Change the tenants' shares by the quota of the moved rows, until the meta group sends new shares.
+
+        Shares up to ``version`` are ignored from now on.
+        """
+        for tenant_number, count in held.items():
+            tenant = self._lock_table.tenants[tenant_number]
+            if (
+                tenant.version and not tenant.is_deleted
+            ):  # Without a version there is no share that a snapshot would keep.
+                tenant.held_max = max(tenant.held_max + sign * count, 0)
+                tenant.version = max(tenant.version, version)
+            self._lock_table.handover_limits.pop(tenant_number, None)  # Exported rows take their quota with them.
+            self._lock_table.report_promptly(tenant_number)
+
+    # IMPORT.
+
+    def take(self, step: ImportSlots) -> None:
+        """Add the rows of a valid import. The caller has already added its names to the group's ownership."""
+        lock_table = self._lock_table
+        if step.stamp > lock_table.stamp:
+            # The stamp also makes room for delegated ranges above the source's tokens. Never set the time back.
+            lock_table.raise_counters(max(step.stamp, self._current_stamp()))
+        self._raise_floors(step)
+        for row in step.rows:
+            self._import_row(row)
+        self._serve_offers(step.rows)
+        held = _held_by_tenant(step.rows)
+        self._shift_quota_shares(held, 1)
+        self._finish(MoveResult(step.move, step.slots, held))
+
+    def _raise_floors(self, step: ImportSlots) -> None:
+        """Adopt the floors of a restore, which a group that was added later has never had."""
+        old = self._lock_table.restore_guards
+        if step.gate_floor > old.gate_floor or step.window_floor > old.window_floor:
+            gate_floor, window_floor = max(old.gate_floor, step.gate_floor), max(old.window_floor, step.window_floor)
+            self._lock_table.restore_guards = replace(old, gate_floor=gate_floor, window_floor=window_floor)
+
+    def _import_row(self, row: MovedRow) -> None:
+        """Add a moved token counter, request id, Redis key or mark, with its times on this group's clock."""
+        lock_table, clock = self._lock_table, self._lock_table.clock
+        tenant = lock_table.tenant(row.tenant)
+        if tenant.is_deleted:
+            return
+        if isinstance(row, MovedCounter):
+            tenant.last_token = max(tenant.last_token, row.last_token)
+        elif isinstance(row, MovedRequest):
+            recorded_at = clock - row.age_ms
+            record = PastRequest(row.key, recorded_at, row.is_steal, row.has_robbed, row.token, row.status, row.slot)
+            tenant.request_ids.add_copy(record, clock)
+        elif isinstance(row, MovedKey):
+            self._keys.import_key(tenant, row)
+        elif row.kind != LAPSED or lock_table.level >= JOB_RUNS_LEVEL:
+            lock = lock_table.ensure_lock(tenant, row.slot, row.name)
+            mark = Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms)
+            # During an upgrade, the source may have reached level 6 or 11 first.
+            if isinstance(row, MovedJob) and lock_table.level >= JOB_RUNS_LEVEL:
+                mark.job = row.job
+            if isinstance(row, MovedTimedJob) and lock_table.level >= RUN_TIMES_LEVEL:
+                mark.times = row.times
+            lock_table.add_mark(mark)
+            tenant.rows_processed += 1
+
+    def _serve_offers(self, rows: Iterable[MovedRow]) -> None:
+        """Give the imported offers to waiting claims, or list them. Those beyond one move's rows follow in order."""
+        lock_table = self._lock_table
+        offers = [row for row in rows if isinstance(row, MovedMark) and row.kind == OFFER]
+        for index, row in enumerate(offers):
+            lock = lock_table.find(lock_table.tenants[row.tenant], row.slot, row.name)
+            if lock is not None and index < limits.MOVE_ROWS_MAX:
+                lock_table.wake_claims(lock)
+            elif lock is not None:
+                lock_table.work_budget.defer(row.tenant, (GRANT_TO_CLAIM, row.slot, row.name))
+
+
+def has_valid_rows(step: ImportSlots) -> bool:
+    """Return whether the rows can be from an export of the step's slots."""
+    slots = set(step.slots)
+    marks = [row for row in step.rows if isinstance(row, MovedMark)]
+    keys = [row for row in step.rows if isinstance(row, MovedKey)]
+    return (
+        all(isinstance(row, MovedCounter) or row.slot in slots for row in step.rows)
+        and not any(name_error(row.name) for row in marks)
+        and not any(name_error(row.name) for row in keys)
+        and len({(row.tenant, row.name) for row in keys}) == len(keys)
+        and len({(row.tenant, row.name, WINDOW if row.kind == LAPSED else row.kind) for row in marks}) == len(marks)
+    )
+
+
+def _moved_mark(mark: Mark, clock: int) -> MovedMark:
+    lock, remaining_ms = mark.lock, mark.expires_at and mark.expires_at - clock
+    fields = (lock.tenant.number, lock.slot, lock.name, mark.kind, mark.value, remaining_ms)
+    if mark.times is not None:
+        return MovedTimedJob(*fields, mark.job, mark.times)
+    return MovedMark(*fields) if mark.job is None and mark.kind != LAPSED else MovedJob(*fields, mark.job)
+
+
+def _held_by_tenant(rows: Iterable[MovedRow]) -> dict[int, int]:
+    """Return the quota of held locks that the rows use."""
+    held: Counter[int] = Counter()
+    for row in rows:
+        if isinstance(row, MovedKey):
+            held[row.tenant] += held_units(row.value)
+        elif isinstance(row, MovedMark) and row.kind != LAPSED:
+            held[row.tenant] += 1
+    return dict(sorted(held.items()))
