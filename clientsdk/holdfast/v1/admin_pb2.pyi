@@ -466,7 +466,7 @@ class ListUsageResponse(_message.Message):
     def __init__(self, tenants: _Optional[_Iterable[_Union[TenantUsage, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class TenantUsage(_message.Message):
-    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover", "timeouts", "failed", "partial", "cluster", "restored_ms")
+    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover", "timeouts", "failed", "partial", "cluster", "restored_ms", "renewal_rate")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     LOCK_MS_FIELD_NUMBER: _ClassVar[int]
@@ -484,6 +484,7 @@ class TenantUsage(_message.Message):
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     RESTORED_MS_FIELD_NUMBER: _ClassVar[int]
+    RENEWAL_RATE_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     number: int
     lock_ms: int
@@ -501,7 +502,8 @@ class TenantUsage(_message.Message):
     partial: _containers.RepeatedScalarFieldContainer[str]
     cluster: str
     restored_ms: int
-    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ..., timeouts: _Optional[int] = ..., failed: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., partial: _Optional[_Iterable[str]] = ..., cluster: _Optional[str] = ..., restored_ms: _Optional[int] = ...) -> None: ...
+    renewal_rate: float
+    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ..., timeouts: _Optional[int] = ..., failed: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., partial: _Optional[_Iterable[str]] = ..., cluster: _Optional[str] = ..., restored_ms: _Optional[int] = ..., renewal_rate: _Optional[float] = ...) -> None: ...
 
 class ListUsageDaysRequest(_message.Message):
     __slots__ = ("tenant", "since_ms", "until_ms", "page_size", "page_token")

@@ -55,6 +55,17 @@ class Quotas(Struct, array_like=True, frozen=True):
     metadata_bytes: int
 
 
+RENEWALS_PER_OPERATION: Final = 10
+"""The number of due renewals that count as one operation against the quota ``rate``."""
+
+
+def renewal_advice(renewal_rate: float, rate: int) -> str:
+    """Return advice for a tenant whose due renewals use more than half of its ``rate``, or else an empty string."""
+    if 2 * renewal_rate <= rate or not rate:
+        return ""
+    return f"renewals use {100 * renewal_rate / rate:.0f} % of the rate, so hold locks in sessions or use a longer TTL"
+
+
 class Plan(Struct, frozen=True):
     weight: int
     """The tenant's share of a busy group relative to other tenants, from 1 to 1,000."""

@@ -25,6 +25,7 @@ class Denied:
     limit: int
     retry_after_s: float
     """The delay until the batch would be admitted, assuming that all batches rejected earlier are retried on time."""
+    advice: str = ""
 
     @property
     def retry_after_ms(self) -> int:
@@ -32,7 +33,9 @@ class Denied:
 
     def error(self) -> Throttled:
         text = f"the quota of {self.limit} {_QUOTA_UNITS[self.quota]} is used up: try again in {self.retry_after_ms} ms"
-        return Throttled(text, self.retry_after_ms, self.quota, self.limit)
+        return Throttled(
+            f"{text} ({self.advice})" if self.advice else text, self.retry_after_ms, self.quota, self.limit
+        )
 
 
 class Later(enum.Enum):

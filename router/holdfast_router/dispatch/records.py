@@ -66,6 +66,8 @@ class PendingBatch:
         """The size with which the batch counts against the limit of its caller's connection, or 0 if it is small."""
         self.cancels = 0
         """The number of CANCEL operations. Usage counts each as a part of its acquire."""
+        self.renewals = 0
+        """The number of KEEPALIVE and RENEW operations, which admission does not charge."""
         self.scan_kinds = b""
         """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the
         operations scan."""

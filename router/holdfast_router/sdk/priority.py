@@ -1,4 +1,4 @@
-"""Converts batches of priority operations and their results to the form that ``admission.priority`` needs."""
+"""Converts batches and their results to the form that ``admission.priority`` and ``admission.renewals`` need."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ ROWS_PER_EXCESS: Final = 16
 """The number of rows that a HOLDS read may scan for the cost of one operation."""
 
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
+_RENEW: Final = int(Kind.RENEW)
 _HOLDS: Final = int(Kind.HOLDS)
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _OK: Final = int(Status.OK)
@@ -33,6 +34,27 @@ def lease_keys(group: int, batch: OperationBatch) -> list[int]:
         else:
             keys.append(hash((kind, name, token)) if kind in RENEWING else NO_LEASE)
     return keys
+
+
+def count_renewals(kinds: bytes) -> int:
+    return kinds.count(_KEEPALIVE) + kinds.count(_RENEW)
+
+
+def renewal_indexes(batch: OperationBatch, *, is_internal: bool) -> list[int]:
+    """Return the positions of the renewals that are charged with a batch.
+
+    The router's own clients keep the leases of waiters and streams alive. Their other renewals name a token or a
+    session, and are charged with the request or the stream that causes them.
+    """
+    if is_internal:
+        return [index for index, kind in enumerate(batch.kinds) if kind == _KEEPALIVE and index not in batch.options]
+    return [index for index, kind in enumerate(batch.kinds) if kind in (_KEEPALIVE, _RENEW)]
+
+
+def renewal_results(group: int, batch: OperationBatch, indexes: list[int], encoded: bytes) -> list[tuple[int, int]]:
+    """Return the lease key and the result of the operations at these positions."""
+    keys, (results, _) = lease_keys(group, batch), results_of(batch, encoded)
+    return [(keys[index], results[index]) for index in indexes]
 
 
 def is_needed_for_renewal(batch: OperationBatch) -> bool:

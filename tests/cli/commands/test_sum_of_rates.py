@@ -13,4 +13,5 @@ def test_sum_is_noted_only_at_a_terminal(capsys, monkeypatch, is_terminal):
     note_sum_of_rates([2000, 2000, 100])
     output = capsys.readouterr()
     assert output.out == ""
-    assert ("3 tenants may send 4,100 operations a second" in output.err) if is_terminal else output.err == ""
+    expected = "3 tenants may send 4,100 operations a second in all, or 41,000 renewals"
+    assert (expected in output.err) if is_terminal else output.err == ""

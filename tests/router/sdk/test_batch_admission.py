@@ -58,12 +58,13 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
         limiter=cast(
             Any,
             SimpleNamespace(
-                ask=lambda tenant, operations, lane, priority: LATER,
-                wait=lambda tenant, operations, decided, lane: charged.append(operations),
+                ask=lambda tenant, operations, lane, priority, renewals: LATER,
+                wait=lambda tenant, operations, decided, lane, renewals: charged.append(operations),
                 overloaded=lambda tenant, operations: overloaded.append((tenant, operations)),
             ),
         ),
         budgets=cast(Any, None),
+        renewals=cast(Any, None),
         groups=cast(Any, SimpleNamespace(of_locks={GROUP: _Group(None if has_room else BUSY)})),
         auditor=cast(Any, None),
         watches=cast(Any, None),

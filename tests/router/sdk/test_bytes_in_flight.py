@@ -38,7 +38,9 @@ class Router:
         tenants = {TENANT: SimpleNamespace(number=TENANT, weight=1)}
         directory: Any = SimpleNamespace(group_pools={GROUP: 0}, quotas={}, tenants=tenants, fresh_until=float("inf"))
         groups = MagicMock(of_locks={GROUP: self.group}, submit=lambda group, batch, **_: self.submitted.append(batch))
-        self.requests = Requests(directory, self.limiter, MagicMock(), groups, MagicMock(), MagicMock(), MagicMock())
+        self.requests = Requests(
+            directory, self.limiter, MagicMock(), MagicMock(), groups, MagicMock(), MagicMock(), MagicMock()
+        )
         self.requests.set_table(SlotTable(1, GROUP.to_bytes(2, "little") * SLOTS))
         self.caller = ClientConnection(MagicMock(paused=False, closed=False))
         self.caller.set_principal(Principal(TENANT, "key", KeyRole.LOCKS))

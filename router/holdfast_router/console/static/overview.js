@@ -5,6 +5,7 @@ import { contendedTable, loadContended } from "./contention.js";
 import { h, panel } from "./dom.js";
 import { expiryWarning } from "./keys.js";
 import { loadProblems, problems } from "./problems.js";
+import { renewalWarning } from "./quotas.js";
 import { chartNotice, chartRange, rangeChoice, rangeOf } from "./range.js";
 import { loadUsage, timesPanel } from "./usage.js";
 
@@ -35,6 +36,7 @@ export const overview = {
     return [
       problems(scope, found, contended),
       expiryWarning(scope, scope.activity.tenant),
+      renewalWarning(usage),
       past(scope),
       h("div", { class: "panels", "data-key": "panels" }, top, usage && timesPanel(usage)),
     ];

@@ -27,6 +27,13 @@ function quotaTable({ tenant, used, held_quota: held, rate_quota, has_rates, cha
   return table("Quotas", columns, rows, "");
 }
 
+/** Return a notice if renewals use more than half of the tenant's rate. */
+export function renewalWarning(usage) {
+  const part = usage?.quotas?.rate.limit ? usage.renewal_rate / usage.quotas.rate.limit : 0;
+  const cause = h("strong", {}, `Renewals use ${number(Math.round(100 * part))} % of the rate.`);
+  return part > 0.5 && h("p", { class: "note warn", "data-key": "renewals" }, cause, " Hold locks in sessions, or use a longer TTL.");
+}
+
 export const quotas = {
   id: "quotas",
   title: "Quotas",
@@ -46,8 +53,9 @@ export const quotas = {
         mayEdit && h("button", { type: "button", onclick: () => editQuotas(scope, tenant) }, "Edit quotas …"),
       ),
       chart && [rangeChoice(scope, range), chartNotice(chart)],
+      renewalWarning(usage),
       quotaTable(scope.activity, range),
-      hint("The rate is also charged for lists, notifications and large reads, so its use can exceed the number of your operations. " +
+      hint("A due renewal counts as a tenth of an operation. The rate is also charged for lists, notifications and large reads. " +
         "Offers of work, records of jobs' runs and fencing gates count as held locks here. A session counts once, however many groups it uses. " +
         "Peaks are measured every 10 seconds by default, so a shorter burst shows only in the refusals that it causes."),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
