@@ -10,6 +10,8 @@ from urllib.parse import urlencode
 import pytest
 import redis
 
+import holdfast.sync
+
 from .browser import Browser, needs_browser
 from .conftest import Served, Visitor
 from .test_history_pages import STEP_MS, rows_of
@@ -40,6 +42,18 @@ def test_waits_rank_above_a_flood_of_failed_tries_and_show_on_the_overview(serve
         ("{a}awaited", "30", "0"),
         ("{a}polled", "0", "2,001"),
     ]
+
+
+def test_renewals_above_half_of_the_rate_are_named_on_overview_and_quotas(served: Served, browser: Browser) -> None:
+    key = served.admin("tenant.create", id="renewing", quotas={"rate": 5, "burst": 100})["api_key"]
+    browser.sign_in(key)
+    with holdfast.sync.connect(served.cluster.url, key) as client, ExitStack() as locks:
+        for number in range(50):
+            locks.enter_context(client.lock(f"device/{number}", ttl=4))
+        browser.until(lambda: served.admin("usage.list", tenant="renewing")["tenants"][0]["renewal_rate"] > 3)
+        for page in ("quotas", "overview"):
+            browser.open(page)
+            browser.one("main .note", "of the rate. Hold locks in sessions, or use a longer TTL.")
 
 
 def test_connections_have_a_row_for_each_program_and_none_for_the_browser(served: Served, browser: Browser) -> None:
