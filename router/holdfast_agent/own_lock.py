@@ -283,7 +283,7 @@ class OwnLock(HeldLock):
 
     def move_to_current_key(self) -> None:
         hold, process = self.hold, self.process
-        if hold.state is WAITING:  # A place in the queue cannot move, so the acquire starts again.
+        if hold.state is WAITING or hold.is_held_back:  # A place cannot move, so the acquire starts again.
             wait_ms = hold.wait_ms and int(min(max(hold.wait_left_ms, 1), hold.wait_ms))
             request = Acquire(self.id, self.name, hold.ttl_ms, wait_ms, self.max_hold_ms, hold.options, self.renews)
             del process.acquiring[self.id]
@@ -301,8 +301,8 @@ class OwnLock(HeldLock):
 
     @property
     def can_save(self) -> bool:
-        """Whether the lock can be saved, which requires it to be held or queued."""
-        return self.hold.lease is not None
+        """Whether the lock can be saved, which requires it to be held, queued or held back."""
+        return self.hold.lease is not None or self.hold.is_held_back
 
     def save(self, outlets: list[Outlet], key: int | None) -> SavedOwnLock:
         """Return the state for a reload. ``key`` is the index of the API key, or None for the process's current one."""

@@ -9,7 +9,7 @@ from holdfast._client.ownership import Ownership
 from holdfast._sync import process
 from holdfast._transport import aio
 from holdfast.core.agent import client as agent_client
-from holdfast.core.lock import PlainLease
+from holdfast.core.plain_lease import PlainLease
 from holdfast.core.session import SessionPart
 
 from .holders import combinations

@@ -12,7 +12,8 @@ from holdfast.core.base_hold import State
 from holdfast.core.batch import NO_CALLER, Batch
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, Lease
-from holdfast.core.lock import Hold, PlainLease
+from holdfast.core.lock import Hold
+from holdfast.core.plain_lease import PlainLease
 from holdfast.core.runtime import fail
 from holdfast.core.write_channel import WriteChannel
 from holdfast.errors import HoldfastError, LockTimeout

@@ -23,7 +23,8 @@ from holdfast import (
     Unauthenticated,
     Unavailable,
 )
-from holdfast.core.lock import Hold, PlainLease
+from holdfast.core.lock import Hold
+from holdfast.core.plain_lease import PlainLease
 from holdfast.errors import Rejected
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind

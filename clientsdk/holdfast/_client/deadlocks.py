@@ -150,7 +150,9 @@ class _PendingAcquire:
 def _acquire_id_of(hold: AnyHold) -> int | None:
     if isinstance(hold, AgentHold):
         return hold.request_id if hold.state is ACQUIRING else None
-    return hold.seq if hold.state is WAITING else None
+    if hold.state is WAITING:
+        return hold.seq
+    return -hold.place if hold.is_held_back else None
 
 
 class WaitReporter:
@@ -212,9 +214,8 @@ class WaitReporter:
 
     def _find_pending(self) -> dict[tuple[int, int], _PendingAcquire]:
         core = self._transport.core
-        holds: list[AnyHold] = [
-            hold for group in core.groups.values() for hold in group.tickets.values() if isinstance(hold, Hold)
-        ]
+        queued = [hold for group in core.groups.values() for hold in group.tickets.values()]
+        holds: list[AnyHold] = [hold for hold in (*queued, *core.lines.held_back()) if isinstance(hold, Hold)]
         if self.agent is not None and not self.agent.closed:
             holds += self.agent.acquiring.copy()
         pending = {}

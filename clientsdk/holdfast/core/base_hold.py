@@ -20,7 +20,8 @@ from .client import ClientCore
 from .duration import DurationLimit
 from .expiry import NOT_RENEWED
 from .late_loss import PREEMPTION_REASONS, LossQuery
-from .lease import CLIENT_CLOSED, MOVED_RETRY_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
+from .lease import CLIENT_CLOSED, MOVED_RETRY_MS, NO_REASON, RELEASE, GroupClient, Lease
+from .lines import LineHold
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, complete, fail
 from .trace import TraceContext
 
@@ -89,7 +90,7 @@ class LockLease(Lease):
         return None
 
 
-class BaseHold(AbstractHold):
+class BaseHold(LineHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
@@ -147,6 +148,7 @@ class BaseHold(AbstractHold):
         self.trace: TraceContext | None = None
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
+        self.line_key, self.place = "", 0
         self.duration_limit: DurationLimit | None = None
         self.is_id_exposed = False
         """Whether the program has read the LockID of a plain lock, or the token of one with ``renew=False``."""
@@ -393,6 +395,7 @@ class BaseHold(AbstractHold):
     def _send_release(self) -> None:
         reason, options = (0, None) if self.loss is None else self.group.loss_report(self.loss)
         batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token, self.outcome, reason, options)
+        self.core.lines.on_release(self.name)
         if self.trace is not None:
             batch.trace_last(self.trace)
 

@@ -34,7 +34,7 @@ class SavedClient(Struct, array_like=True):
 
 
 class SavedHold(Struct, array_like=True):
-    """A lock with its own lease that is held, queued, or lost but not yet released."""
+    """A lock with its own lease that is held, queued, held back, or lost but not yet released."""
 
     name: str
     ttl_ms: int
@@ -43,6 +43,7 @@ class SavedHold(Struct, array_like=True):
     renews: bool
     group: int
     seq: int
+    """The sequence number of the acquire, or 0 if it is held back."""
     token: int
     """The fencing token, or 0 if the lock is still queued."""
     wait_until_ms: float
@@ -57,3 +58,5 @@ class SavedHold(Struct, array_like=True):
     is_recalled: bool = False
     confirmed_ms: float = 0.0
     """The time up to which a delegated hold is known not to have been recalled."""
+    place: int = 0
+    """The position of a held-back acquire among those of its client."""
