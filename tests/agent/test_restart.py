@@ -17,8 +17,9 @@ from holdfast_common.protocol.agent import (
     Release,
 )
 from holdfast_common.protocol.errors import Code
-from holdfast_common.protocol.frames import Kind, Options, Reason, Status, decode_batch, encode
+from holdfast_common.protocol.frames import Kind, Options, QuotaShare, Reason, Status, decode_batch, encode
 from holdfast_common.protocol.limits import SETTLE_MS_MAX
+from tests.sdk.service import TENANT
 from tests.sdk.world import Promise
 
 from .machine import A, B, C, Machine, after_a_crash, came_back, claim, held, refuse_once, release, reloaded
@@ -408,3 +409,22 @@ def test_reload_preserves_locks_waiters_and_listeners(machine: Machine) -> None:
     again.process("s").acquire(A, wait_ms=60_000, options=Options(steal=True))
     again.pass_time(20_000)
     assert [loss.token for loss in claiming.losses] == [crashed.token]
+
+
+def test_reload_keeps_the_order_of_acquires_that_a_full_queue_holds_back(machine: Machine) -> None:
+    for leader in machine.world.leaders.values():
+        leader.allot(QuotaShare(TENANT, 2, 10, 10, 10, waiters_per_lock=1))
+    wires = [machine.process("p"), machine.process("q")]
+    holder, token = wires[0], held(wires[0]).token
+    asked = [(wire, wire.acquire(A, wait_ms=60_000)) for wire in wires * 3]
+    machine.pass_time(1_000)
+    assert all(wire.process.can_save for wire in wires)
+    saved = [encode(wire.process.save()) for wire in wires]
+    again = reloaded(machine)
+    for wire, state in zip(wires, saved, strict=True):
+        wire.process = again.agent.process(wire.process.key, again.upstream, end_is_seen=True)
+        wire.process.resume(msgspec.msgpack.decode(state, type=SavedProcess), [wire])
+    for wire, number in asked:
+        holder.ask(AgentMsg.RELEASE, Release(A, token))
+        again.settle()
+        holder, token = wire, wire.answer(number).token

@@ -312,7 +312,19 @@ async def test_busy_client_holds_locks_itself_until_it_has_calmed_down(client, n
     async with locks[0] as lock:
         assert lock.held_by == "client"
     monkeypatch.setattr(aio, "boottime_ms", lambda clock=aio.boottime_ms: clock() + 120_000)
-    assert client._transport.agent.admit_acquire()
+    assert client._transport.agent.admit_acquire(name)
+
+
+async def test_busy_client_keeps_the_order_of_callers_that_began_in_the_agent(client, name, monkeypatch):
+    monkeypatch.setattr(aio, "BUSY_ACQUIRES", 40)
+    order = []
+
+    async def work(number):
+        async with client.lock(name) as lock:
+            order.append((number, lock.held_by))
+
+    await asyncio.gather(*map(work, range(60)))
+    assert order == [(number, "agent") for number in range(60)]
 
 
 @pytest.mark.long

@@ -18,7 +18,7 @@ from tests.simulation.plan import FULL, SMALL, Plan, draw_outage, draw_plan, wit
 from tests.simulation.rebalancing import with_rebalancing
 from tests.simulation.release_plans import with_long_holders, with_overlooked_losses, with_stalled_programs
 from tests.simulation.shortages import with_shortages
-from tests.simulation.tenant_plans import with_pools, with_tenants
+from tests.simulation.tenant_plans import with_full_queues, with_pools, with_tenants
 from tests.simulation.tenures import SURVIVED
 from tests.simulation.upgrades import with_interrupted_raise
 from tests.simulation.wide_plans import draw_wide_plan
@@ -54,7 +54,9 @@ def _sometimes(plan: Plan, **additions: tuple[Callable[[Plan], Plan], float]) ->
 def _small(seed: int, recipes: float = 0.3) -> Plan:
     """Draw a small plan. ``recipes`` is the share of the plans that have recipes."""
     plan = with_hangs(draw_plan(seed, size=SMALL, has_recipes=_is_drawn(seed, "recipes", recipes)))
-    return _sometimes(plan, disks=SLOW_DISKS)
+    if _is_drawn(seed, "disks", SLOW_DISKS[1]):  # Calls must succeed on slow disks, so no quota may refuse them.
+        return with_slow_disks(plan)
+    return _sometimes(plan, full_queues=(with_full_queues, 0.25))
 
 
 def _locks(seed: int) -> Plan:

@@ -158,6 +158,13 @@ def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]
     )
 
 
+def _with_waiter_quotas(formation: Formation, plan: Plan) -> Formation:
+    replace = msgspec.structs.replace
+    limits = {name: limit for name in ("waiters", "waiters_per_lock") if (limit := getattr(plan, name))}
+    tenants = (replace(tenant, quotas=replace(tenant.quotas, **limits)) for tenant in formation.tenants)
+    return replace(formation, tenants=tuple(tenants))
+
+
 @cache
 def formation_of(
     count: int,
@@ -214,6 +221,8 @@ class Run:
             plan.nodes, plan.groups, plan.total, plan.level, plan.outage.groups if plan.outage else (), plan.replicas,
             plan.meta_replicas, plan.machines,
         )  # fmt: skip
+        if plan.waiters or plan.waiters_per_lock:
+            formation = _with_waiter_quotas(formation, plan)
         if plan.narrow:
             formation = msgspec.structs.replace(formation, slots=pack_slots(NarrowTables(plan).table(plan.groups)))
         key, neighbour_key = KEY, NEIGHBOUR_KEY

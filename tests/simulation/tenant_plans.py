@@ -40,6 +40,12 @@ def with_tenants(plan: Plan) -> Plan:
     return plan
 
 
+def with_full_queues(plan: Plan) -> Plan:
+    """Make the applications' queues so short that their clients hold acquires back."""
+    waiters, per_lock = random.Random(f"{plan.seed}/queues").choice(((0, 1), (0, 2), (1, 0), (3, 0), (3, 1)))
+    return replace(plan, waiters=waiters, waiters_per_lock=per_lock)
+
+
 def _time(chance: random.Random, start: float, end: float) -> float:
     return round(chance.uniform(start, end), 3)
 

@@ -28,7 +28,7 @@ class AgentGrant(Grant[TaskOwner]):
             and hold.renews
             and hold.session is None
             and (hold.options is None or hold.options.mode < Mode.TREE)
-            and transport.agent.admit_acquire()
+            and transport.agent.admit_acquire(hold.name)
         ):
             if hold.core is not transport.agent.core:
                 self.hold = TaskHold(

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
+from operator import attrgetter
 from typing import Final
 
 from holdfast.errors import HoldfastError, QuotaExceeded
@@ -106,6 +107,10 @@ class Lines:
     def held_back(self) -> list[LineHold]:
         lines = self._lines.values()
         return [*self._resumed, *(hold for line in lines for hold in line.unqueued if hold not in line.flight)]
+
+    def is_delaying(self, key: str) -> bool:
+        line = self._lines.get(key)
+        return line is not None and len(line.unqueued) > len(line.flight)
 
     def is_held_back(self, hold: LineHold) -> bool:
         line = self._lines.get(hold.line_key)
@@ -280,7 +285,8 @@ class Lines:
         backlogs, self._due_backlogs = self._due_backlogs, {}
         lines, self._due_lines = self._due_lines, {}
         for backlog in backlogs:
-            ready = list(islice((line for line in backlog.lines if not line.flight), max(backlog.room, 0)))
+            idle = filterfalse(attrgetter("flight"), backlog.lines)  # mypyc would evaluate a generator at once.
+            ready = list(islice(idle, max(backlog.room, 0)))
             for index, line in enumerate(ready):
                 count = self._send(line, max(backlog.room // (len(ready) - index), 1))
                 backlog.room -= count

@@ -40,6 +40,11 @@ EXEMPTIONS = (
         "The way has no session.",
     ),
     Exemption(
+        ("full_queue",),
+        lambda way: not way.has(Trait.SDK) and not way.id.startswith("cli"),
+        "A full queue refuses a request over HTTP, gRPC or the Redis protocol at once.",
+    ),
+    Exemption(
         ("max_duration",),
         lambda way: not (way.has(Trait.SDK) or way.id.startswith("cli")),
         "Only the SDK and `holdfast lock` have this limit.",

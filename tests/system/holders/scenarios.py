@@ -86,6 +86,29 @@ async def queue_through_agent_reload(case: Case) -> None:
     await serve_in_order(case, lambda: case.stage.together("the agent is reloaded", case.agent.reload))
 
 
+@scenario(5)
+async def full_queue(case: Case) -> None:
+    """A caller that finds the queue full keeps waiting, and gets the lock after those in the queue."""
+    await case.stage.operator.set_tenant(case.tenant, waiters_per_lock=1)
+    rival = await case.rival().granted()
+    first = await case.enqueue()
+
+    async def refusals() -> int:
+        [usage] = [usage async for usage in case.stage.operator.usage(case.tenant)]
+        return usage.refusals.get("waiters_per_lock", 0)
+
+    async with case.stage.starting:
+        second = case.start()
+        await wait_until(refusals, "the full queue to refuse the second holder", START_S)
+    await rival.release()
+    await first.reported("granted")
+    await case.has_waiters(1)
+    await case.offer()
+    await first.finish()
+    await second.reported("granted")
+    await second.finish()
+
+
 @scenario(6)
 async def timeout(case: Case) -> None:
     """An acquire that times out says so, and cannot get the lock later."""

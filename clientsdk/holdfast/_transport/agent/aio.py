@@ -40,6 +40,8 @@ BUSY_PENDING: Final = 32
 It stays busy until a period has fewer acquires. A busy client holds its locks itself, because its batches then cost
 less than the agent's work for each lock.
 """
+BUSY_PENDING_MAX: Final = 9000
+"""The number of pending acquires at which a busy client sends the agent no more. The agent's own limit is 10,000."""
 TTL_LEFT_AT_RENEWAL: Final = 1 - 1 / RENEWALS_PER_TTL
 """The share of the TTL that is left when a lease is renewed. The event loop may be blocked for that long."""
 REFRESH_STEPS: Final = 100
@@ -121,6 +123,8 @@ class AsyncAgentTransport:
         self._connect_waiters: dict[Suspension, None] = {}
         """The steps that wait for their turn to connect."""
         self._is_busy = False
+        self._agent_names: set[str] = set()
+        """The names for which a busy client had acquires pending in the agent when it last checked."""
         self._period_acquires = 0
         self._period_ends_ms = 0.0
         self.on_period_start: Callable[[], None] = lambda: None
@@ -130,18 +134,23 @@ class AsyncAgentTransport:
 
     # The interface for locks and the client.
 
-    def admit_acquire(self) -> bool:
-        """Count an acquire that the agent could handle, and return whether to send it there."""
+    def admit_acquire(self, name: str) -> bool:
+        """Count an acquire that the agent could handle, and return whether to send it there.
+
+        An acquire follows those that are pending for its name, because it could overtake them on the other path.
+        """
         core, now_ms = self.core, boottime_ms()
         if now_ms >= self._period_ends_ms:
             self._is_busy &= self._period_acquires > BUSY_ACQUIRES and now_ms < self._period_ends_ms + PERIOD_MS
             self._period_acquires, self._period_ends_ms = 0, now_ms + PERIOD_MS
+            self._agent_names = {hold.name for hold in core.acquiring} if self._is_busy else set()
             self.on_period_start()
         self._period_acquires += 1
-        if self._is_busy:
+        if not self._is_busy and self._period_acquires > BUSY_ACQUIRES and len(core.acquiring) >= BUSY_PENDING:
+            self._is_busy, self._agent_names = True, {hold.name for hold in core.acquiring}
+        if self._is_busy and not (name in self._agent_names and 0 < len(core.acquiring) < BUSY_PENDING_MAX):
             return False
-        if self._period_acquires > BUSY_ACQUIRES and len(core.acquiring) >= BUSY_PENDING:
-            self._is_busy = True
+        if self._transport.core.lines.is_delaying(name):
             return False
         if self.has_routers and not self.is_there():
             return False
