@@ -90,6 +90,8 @@ class Occupant:
     async def _main(self, process: Process) -> None:
         client = await forever_connect(self.machine, process)
         self._number = client._transport.core.tenant
+        # Shares come to rest only once refused callers stop asking, so these must see their refusals.
+        client._transport.core.waits_out_full_queues = False
         for holder in range(self._wanted["held"]):
             process.spawn(self._keep(client, holder), f"holder {holder}")
         while True:

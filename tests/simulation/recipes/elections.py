@@ -24,6 +24,8 @@ class Elections(Recipe):
         self._seen: dict[Process, holdfast.Leader | None] = {}
         """The leader that each process's observer last saw."""
         self._leaders: list[bytes] = []
+        self._candidates = min(CANDIDATES, plan.waiters or CANDIDATES, plan.waiters_per_lock or CANDIDATES)
+        """The number of candidates in the last checks. Only those that fit into the queue are listed."""
 
     async def campaign(self, program: Program, step: Step) -> None:
         """Campaign and lead for a while. With ``flag``, the leader changes its value."""
@@ -86,7 +88,7 @@ class Elections(Recipe):
         async def lead(ask: Ask) -> None:
             await self._expect_seen(holdfast.Leader(first.who.encode(), ask.lock.token))
             await self._expect_seen(await self._proclaim(leadership, ask))
-            for _ in range(CANDIDATES):
+            for _ in range(self._candidates):
                 candidate = self.another(program)
                 value = candidate.who.encode()
                 campaigns[value] = asyncio.create_task(self.campaign(candidate, Step("campaign", "", ttl=30.0)))
@@ -102,7 +104,7 @@ class Elections(Recipe):
             failures = await asyncio.gather(*campaigns.values(), return_exceptions=True)
         for failure in filter(None, failures):
             raise failure
-        self._check_order(list(campaigns), self._leaders[-CANDIDATES:])
+        self._check_order(list(campaigns), self._leaders[-self._candidates :])
         await self._expect_seen(None)
 
     def _check_order(self, came: list[bytes], found: list[bytes]) -> None:
