@@ -45,6 +45,11 @@ EXEMPTIONS = (
         "A full queue refuses a request over HTTP, gRPC or the Redis protocol at once.",
     ),
     Exemption(
+        ("full_queue",),
+        lambda way: way.recipe == "lock_all",
+        "The second caller waits for a lower lock of the set, which the first one holds, and so finds an empty queue.",
+    ),
+    Exemption(
         ("max_duration",),
         lambda way: not (way.has(Trait.SDK) or way.id.startswith("cli")),
         "Only the SDK and `holdfast lock` have this limit.",
