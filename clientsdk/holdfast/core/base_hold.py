@@ -186,6 +186,10 @@ class BaseHold(LineHold):
         """Handle a request that was rejected or timed out."""
         raise NotImplementedError
 
+    def on_lease_ended(self, reason: Reason, text: str) -> None:
+        """Handle the end of the lease under which this lock is held or awaited."""
+        raise NotImplementedError
+
     # Holding.
 
     @property
@@ -315,6 +319,19 @@ class BaseHold(LineHold):
         self._is_released = True  # The block that this loss interrupts must not release the lock.
         self.lose(Reason.RELEASED, CLIENT_CLOSED)
         self.group.hand_over(self.name, self.token)
+
+    def release_at_exit(self, *, is_wanted: bool) -> None:
+        """Release the lock at program exit if it is being renewed (``is_wanted``), and otherwise hand it over.
+
+        Both count as a release by the owner, not as a loss. The listener's ``hold_released`` is called if it has one.
+        """
+        notify = getattr(self._listener, "hold_released", None) if self.state is HELD else None
+        if is_wanted:
+            self.cancel_or_release()
+        elif self.state is HELD:
+            self.hand_over()
+        if notify is not None:
+            notify()
 
     def _detach(self) -> Listener | None:
         """Leave the lease, and remove and return the listener.

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from holdfast_common.protocol.frames import HeldRow, HoldsView, Reason
 
 from .base_hold import HELD, WAITING, BaseHold, LockLease
 from .lease import CLIENT_CLOSED, Lease
 from .spared import SparedLease, is_in_use
-
-if TYPE_CHECKING:
-    from .lock import Hold
 
 
 class PlainLease(LockLease):
@@ -19,7 +14,7 @@ class PlainLease(LockLease):
 
     __slots__ = ("_hold",)
 
-    def __init__(self, hold: Hold, seq: int, sent_ms: float, deadline_ms: int) -> None:
+    def __init__(self, hold: BaseHold, seq: int, sent_ms: float, deadline_ms: int) -> None:
         """Create the lease from the response to the acquire ``seq``."""
         group = hold.group
         Lease.__init__(self, group, seq, hold.ttl_ms, sent_ms, deadline_ms)
@@ -43,7 +38,7 @@ class PlainLease(LockLease):
         # A recall can be lost like any other event.
         return self._hold.is_delegated or super().is_renewed_rarely
 
-    def holds_of(self, token: int) -> tuple[Hold, ...]:
+    def holds_of(self, token: int) -> tuple[BaseHold, ...]:
         return (self._hold,)
 
     def attach(self, hold: BaseHold) -> None:

@@ -15,6 +15,7 @@ import holdfast
 import holdfast.sync
 from holdfast import Reason
 from holdfast.testing import Simulation, Stalled, SyncSimulation
+from holdfast_shard.machine.table import rows
 
 
 async def hold(client: holdfast.Client, name: str) -> None:
@@ -27,6 +28,23 @@ async def test_lock_is_renewed_for_simulated_hour(holdfast_sim: Simulation) -> N
         await holdfast_sim.advance(timedelta(hours=1))
         assert await client.check("a", lock.token)
     assert holdfast_sim.now == datetime(2030, 1, 1, 1, tzinfo=UTC)
+
+
+async def test_tasks_beyond_a_full_queue_get_the_lock_in_order(holdfast_sim: Simulation, monkeypatch) -> None:
+    monkeypatch.setattr(rows, "WAITERS_PER_LOCK_MAX", 3)
+    client, order, go = await holdfast.connect(), [], asyncio.Event()
+
+    async def work(number: int) -> None:
+        async with client.lock("a"):
+            order.append(number)
+            await go.wait()
+
+    tasks = asyncio.gather(*map(work, range(20)))
+    await holdfast_sim.advance(60)
+    assert (await client.get("a")).waiters == 3
+    go.set()
+    await tasks
+    assert order == list(range(20))
 
 
 async def test_lock_passes_to_waiter_exactly_at_lease_deadline(holdfast_sim: Simulation) -> None:
