@@ -219,6 +219,19 @@ def test_outage_ends_only_the_waits_without_a_limit(world, peer, other, holder):
     serve_in_order(world, queued, patient)
 
 
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_burst_that_blocks_its_client_for_the_timeout_is_no_outage(world, peer, holder, is_sent):
+    limit(world, waiters_per_lock=3)
+    locks = [peer.lock("a", TTL_MS, WAIT_MS_MAX) for _ in range(200)]
+    for lock in locks:
+        lock.acquire()
+    if is_sent:
+        world.flush()
+    world.step(peer.core.timeout_ms + 1000)
+    world.pass_time(100)
+    serve_in_order(world, holder, locks)
+
+
 def test_sessions_keep_their_order_and_an_ended_one_leaves_the_line(world, peer, holder):
     limit(world, waiters_per_lock=1)
     sessions = [peer.session() for _ in range(5)]

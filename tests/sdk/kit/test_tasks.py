@@ -15,7 +15,7 @@ import holdfast
 import holdfast.sync
 from holdfast import Reason
 from holdfast.testing import Simulation, Stalled, SyncSimulation
-from holdfast_shard.machine.table import rows
+from holdfast_common.protocol.limits import WAITERS_PER_LOCK_MAX
 
 
 async def hold(client: holdfast.Client, name: str) -> None:
@@ -30,8 +30,9 @@ async def test_lock_is_renewed_for_simulated_hour(holdfast_sim: Simulation) -> N
     assert holdfast_sim.now == datetime(2030, 1, 1, 1, tzinfo=UTC)
 
 
-async def test_tasks_beyond_a_full_queue_get_the_lock_in_order(holdfast_sim: Simulation, monkeypatch) -> None:
-    monkeypatch.setattr(rows, "WAITERS_PER_LOCK_MAX", 3)
+@pytest.mark.long
+async def test_tasks_beyond_a_full_queue_get_the_lock_in_order(holdfast_sim: Simulation) -> None:
+    count = WAITERS_PER_LOCK_MAX + 200
     client, order, go = await holdfast.connect(), [], asyncio.Event()
 
     async def work(number: int) -> None:
@@ -39,12 +40,12 @@ async def test_tasks_beyond_a_full_queue_get_the_lock_in_order(holdfast_sim: Sim
             order.append(number)
             await go.wait()
 
-    tasks = asyncio.gather(*map(work, range(20)))
-    await holdfast_sim.advance(60)
-    assert (await client.get("a")).waiters == 3
+    tasks = asyncio.gather(*map(work, range(count)))
+    await holdfast_sim.advance(1)
+    assert (await client.get("a")).waiters == WAITERS_PER_LOCK_MAX
     go.set()
     await tasks
-    assert order == list(range(20))
+    assert order == list(range(count))
 
 
 async def test_lock_passes_to_waiter_exactly_at_lease_deadline(holdfast_sim: Simulation) -> None:
