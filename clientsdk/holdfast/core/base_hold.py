@@ -20,7 +20,8 @@ from .client import ClientCore
 from .duration import DurationLimit
 from .expiry import NOT_RENEWED
 from .late_loss import PREEMPTION_REASONS, LossQuery
-from .lease import CLIENT_CLOSED, MOVED_RETRY_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
+from .lease import CLIENT_CLOSED, MOVED_RETRY_MS, NO_REASON, RELEASE, GroupClient, Lease
+from .lines import LineHold
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, complete, fail
 from .trace import TraceContext
 
@@ -89,7 +90,7 @@ class LockLease(Lease):
         return None
 
 
-class BaseHold(AbstractHold):
+class BaseHold(LineHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
@@ -147,6 +148,7 @@ class BaseHold(AbstractHold):
         self.trace: TraceContext | None = None
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
+        self.line_key, self.place = "", 0
         self.duration_limit: DurationLimit | None = None
         self.is_id_exposed = False
         """Whether the program has read the LockID of a plain lock, or the token of one with ``renew=False``."""
@@ -182,6 +184,10 @@ class BaseHold(AbstractHold):
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
         """Handle a request that was rejected or timed out."""
+        raise NotImplementedError
+
+    def on_lease_ended(self, reason: Reason, text: str) -> None:
+        """Handle the end of the lease under which this lock is held or awaited."""
         raise NotImplementedError
 
     # Holding.
@@ -314,6 +320,19 @@ class BaseHold(AbstractHold):
         self.lose(Reason.RELEASED, CLIENT_CLOSED)
         self.group.hand_over(self.name, self.token)
 
+    def release_at_exit(self, *, is_wanted: bool) -> None:
+        """Release the lock at program exit if it is being renewed (``is_wanted``), and otherwise hand it over.
+
+        Both count as a release by the owner, not as a loss. The listener's ``hold_released`` is called if it has one.
+        """
+        notify = getattr(self._listener, "hold_released", None) if self.state is HELD else None
+        if is_wanted:
+            self.cancel_or_release()
+        elif self.state is HELD:
+            self.hand_over()
+        if notify is not None:
+            notify()
+
     def _detach(self) -> Listener | None:
         """Leave the lease, and remove and return the listener.
 
@@ -393,6 +412,7 @@ class BaseHold(AbstractHold):
     def _send_release(self) -> None:
         reason, options = (0, None) if self.loss is None else self.group.loss_report(self.loss)
         batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token, self.outcome, reason, options)
+        self.core.lines.on_release(self.name)
         if self.trace is not None:
             batch.trace_last(self.trace)
 
