@@ -12,6 +12,8 @@ import msgspec
 import pytest
 
 from holdfast_common.protocol.levels import NEWEST, TICKET_TAKEOVERS_LEVEL
+from holdfast_router.operations.rounds import Rounds
+from holdfast_router.operations.signed_text import TextSigner
 from tests.simulation.lines import Call, Fields, Http, NoAnswer, Stream, ask
 from tests.simulation.logs import TENANT
 from tests.simulation.plan import Plan
@@ -191,6 +193,32 @@ def test_due_repeats_pass_an_exhausted_rate_but_copies_of_them_do_not(service):
     assert results[0][1]["code"] == "throttled"
 
 
+def test_pass_is_good_only_for_the_request_that_got_it(service):
+    waiter, other = service.waiter(), Waiter(service, "hold", wait_s=1800)
+    service.wait(16)
+    other.key, other.passes = waiter.key, waiter.passes
+    service.process.spawn(other.run(), "other")
+    service.wait(1)
+    assert other.result["code"] == "invalid-argument"
+
+
+def test_copies_of_a_request_share_one_due_repeat_for_each_round(service):
+    signer = TextSigner("secret")
+    rounds, results = Rounds(signer, lambda: True), []
+
+    async def redeem_copies() -> None:
+        passes = []
+        for _ in range(3):
+            passes.append(rounds.start(1, b"wait", 1000, HOUR_MS).signed_pass())
+            await asyncio.sleep(1)
+        await asyncio.sleep(12)
+        results.extend(rounds.redeem(1, b"wait", each) for each in passes)
+
+    service.process.spawn(redeem_copies(), "copies")
+    service.wait(16)
+    assert results == [True, False, False]
+
+
 @pytest.mark.parametrize("accept", ["; max-step=600000", ""])
 def test_allowance_for_long_steps_does_not_extend_a_grant_that_was_not_seen(service, accept):
     waiter = service.waiter(accept=accept)
@@ -203,7 +231,7 @@ def test_allowance_for_long_steps_does_not_extend_a_grant_that_was_not_seen(serv
 def test_time_in_the_queue_counts_from_the_first_round(service):
     service.waiter()
     service.wait(40)
-    detail = service.call("admin", type="lock.show", name=NAME)
+    detail = service.call("admin", type="lock.history", name=NAME)
     assert [waiter["waited_ms"] // 1000 for waiter in detail["waiters"]] == [40]
 
 

@@ -254,7 +254,7 @@ class IdempotencyCache:
 
     def _start(self, caller: Caller, fingerprint: bytes, execute: Callable[[], Awaitable[Struct]]) -> _Entry:
         tenant_cache = self._tenants.setdefault(caller.tenant, _TenantCache())
-        if tenant_cache.in_flight >= UNDER_WAY_PER_TENANT_MAX:
+        if tenant_cache.in_flight >= UNDER_WAY_PER_TENANT_MAX and not caller.is_due_repeat:
             text = f"{UNDER_WAY_PER_TENANT_MAX} requests with an Idempotency-Key are in flight for this tenant"
             self._on_refused(caller.tenant)
             raise Overloaded(text, BUSY_RETRY_MS)

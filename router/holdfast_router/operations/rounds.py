@@ -13,7 +13,10 @@ import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from hashlib import blake2b
 from typing import Final
+
+import msgspec
 
 from holdfast.core.base_hold import WAITING
 from holdfast.core.claim import ClaimHold
@@ -31,6 +34,11 @@ PASS_LATE_MS: Final = 60_000
 """The times before and after the end of its round in which a pass is valid. They allow for the routers' clocks."""
 
 
+def wait_id(request: bytes, operation: msgspec.Struct) -> bytes:
+    """Return what a pass is good for: one operation with one request id."""
+    return blake2b(msgspec.msgpack.encode((request, type(operation).__name__, operation)), digest_size=16).digest()
+
+
 class RoundEnded(Rejected):
     """The request is still waiting, and its caller must repeat it."""
 
@@ -42,9 +50,9 @@ class RoundEnded(Rejected):
 class Round:
     """The part of a wait that one request covers."""
 
-    def __init__(self, signer: TextSigner, tenant: int, request: bytes, length_ms: int) -> None:
+    def __init__(self, signer: TextSigner, tenant: int, wait: bytes, length_ms: int) -> None:
         self._signer, self._tenant = signer, tenant
-        self._pass = RoundPass(request, int(time.time() * 1000) + length_ms)
+        self._pass = RoundPass(wait, int(time.time() * 1000) + length_ms)
         self._loop = asyncio.get_running_loop()
         self._ends_at = self._loop.time() + length_ms / 1000
         self._timeout: asyncio.Timeout | None = None
@@ -112,30 +120,33 @@ class Rounds:
     def __init__(self, signer: TextSigner, groups_keep_places: Callable[[], bool]) -> None:
         self._signer = signer
         self._groups_keep_places = groups_keep_places
-        self._redeemed: OrderedDict[RoundPass, float] = OrderedDict()
-        """The passes that were used at this router, each with the time after which it is certainly invalid."""
+        self._redeemed: OrderedDict[bytes, tuple[int, float]] = OrderedDict()
+        """For each wait, the end of the last round whose pass was used at this router, and the time after which that
+        pass is certainly invalid."""
 
-    def start(self, tenant: int, request: bytes, ttl_ms: int, wait_left_ms: int) -> Round | None:
+    def start(self, tenant: int, wait: bytes, ttl_ms: int, wait_left_ms: int) -> Round | None:
         """Return the round of a request, or None if the request covers the rest of its wait."""
         length_ms = max(ttl_ms, ROUND_MS_MIN)
         if wait_left_ms <= length_ms or not self._groups_keep_places():
             return None
-        return Round(self._signer, tenant, request, length_ms)
+        return Round(self._signer, tenant, wait, length_ms)
 
-    def redeem(self, tenant: int, request: bytes, signed_pass: str) -> bool:
-        """Return whether a repeat is due. It is not without a pass, or if a copy of it has used the pass."""
+    def redeem(self, tenant: int, wait: bytes, signed_pass: str) -> bool:
+        """Return whether a repeat is due. It is not without a pass, or if the wait was repeated here in that round."""
         if not signed_pass:
             if not self._groups_keep_places():  # The repeat would send a request that still waits to the back.
                 raise VersionMismatch("a wait can be repeated only from level 11: run 'holdfast upgrade'")
             return False
         round_pass = self._signer.verify(tenant, ROUND_PREFIX, signed_pass, RoundPass)
-        if round_pass.request != request:
-            raise InvalidArgument("this pass belongs to a request with another Idempotency-Key")
+        if round_pass.wait != wait:
+            raise InvalidArgument("this pass belongs to another request: repeat the body and the Idempotency-Key")
         now, used = asyncio.get_running_loop().time(), self._redeemed
-        while used and next(iter(used.values())) <= now:
+        while used and next(iter(used.values()))[1] <= now:
             used.popitem(last=False)
-        late_ms = time.time() * 1000 - round_pass.ends_at_ms
-        if round_pass in used or not -PASS_EARLY_MS <= late_ms <= PASS_LATE_MS:
+        # Each copy of a request gets a pass of its own, but their rounds end at about the same time.
+        is_used = wait in used and round_pass.ends_at_ms < used[wait][0] + ROUND_MS_MIN - PASS_EARLY_MS
+        if is_used or not -PASS_EARLY_MS <= time.time() * 1000 - round_pass.ends_at_ms <= PASS_LATE_MS:
             return False
-        used[round_pass] = now + (PASS_EARLY_MS + PASS_LATE_MS) / 1000
+        used[wait] = round_pass.ends_at_ms, now + (PASS_EARLY_MS + PASS_LATE_MS) / 1000
+        used.move_to_end(wait)
         return True

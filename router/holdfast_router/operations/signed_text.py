@@ -102,9 +102,9 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RoundPass(msgspec.Struct, array_like=True, frozen=True):
-    """The request id of a wait, and the Unix time at which its caller must repeat it."""
+    """The id of a wait, and the Unix time at which its caller must repeat it."""
 
-    request: bytes
+    wait: bytes
     ends_at_ms: int
 
 

@@ -328,7 +328,7 @@ def test_waiter_starts_again_without_heartbeats_and_after_the_longest_request(la
 
 
 def test_grant_that_is_used_up_on_arrival_is_requested_again_before_the_work_starts(command, cluster):
-    grant = {"name": "x", "token": 6, "lock_id": "hf1_x", "secret": "hfh1_x", "expires_in_ms": 0}
+    grant = {"name": "x", "token": 6, "lock_id": "hf1_x", "secret": "hfh1_x", "expires_in_ms": 1}
     with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
         server.requests, server.refusals = [], [(200, f"event: granted\ndata: {json.dumps(grant)}\n\n")]
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()

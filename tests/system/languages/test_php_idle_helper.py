@@ -348,7 +348,8 @@ catch (Holdfast\\LockLost) {{ say('lost'); }}
             time.sleep(wait_s if outlasts_wait else 0)  # The script stays stopped until its wait is over.
             running.process.send_signal(signal.SIGCONT)
             line = running.said()
-            assert line == "lost" if outlasts_wait else int(line) > newest
+            # A helper that noticed the stop before the grant requests the lock again, even after the wait.
+            assert (outlasts_wait and line == "lost") or int(line) > newest
 
 
 def test_check_that_a_stop_interrupts_reports_the_loss_in_the_meantime(run, cluster, name):

@@ -295,7 +295,7 @@ def test_step_is_limited_to_ten_minutes_by_default(cluster):
         proxy.should_cut = lambda _, data, *, is_request: is_request and requests.append(data)
         with Program([*RUBY, "Holdfast.new.hold('ruby-default') { nil }"], cluster, proxy.url) as running:
             assert running.process.wait(PATIENCE_S) == 0
-    assert b"Accept: text/event-stream; heartbeat=1; max-step=600000\r\n" in requests[0]
+    assert b"Accept: text/event-stream; heartbeat=1; max-step=600000; waited=0\r\n" in requests[0]
 
 
 def test_holder_stays_with_its_router_when_it_replaces_a_stream(cluster):

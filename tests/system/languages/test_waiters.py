@@ -44,6 +44,22 @@ def await_waiters(cluster, name, count, seconds=PATIENCE_S):
     wait_until(lambda: state(cluster, name)["waiters"] == count, f"{count} waiters of {name}", seconds, interval_s=0.3)
 
 
+STEP_AT_SENDING_PROGRAM = f"""
+import {{ Holdfast }} from '{CLIENTS}/javascript/holdfast.mjs'
+import {{ readSync }} from 'node:fs'
+const [holdfast, name, send] = [new Holdfast(), process.env.NAME, fetch]
+let blocksAt = new RegExp(process.env.BLOCKS_AT)
+globalThis.fetch = (url, options) => {{
+  if (blocksAt?.test(new Headers(options.headers).get('accept'))) {{
+    blocksAt = console.log('blocked')
+    readSync(0, Buffer.alloc(1))
+  }}
+  return send(url, options)
+}}
+await holdfast.once(name, {{ waitMs: 600_000, ttlMs: 5000, everyMs: 3_600_000 }}, () => console.log('ran'))
+"""
+
+
 def test_frozen_waiter_leaves_the_queue_and_a_healthy_one_keeps_its_place(clients, cluster):
     def scenario(client):
         with ExitStack() as stack:
@@ -93,6 +109,25 @@ def test_waiters_in_node_keep_their_places_through_a_long_step(cluster):
         lock.release()
         later.result()
         assert [program.said(5) for _ in range(5)] == ["lock", "limited lock", "once", "lead", "(the end)"]
+
+
+def test_step_in_node_that_begins_before_a_request_has_left_costs_neither_a_place_nor_a_window(cluster):
+    command = ["node", "--input-type=module", "-e", STEP_AT_SENDING_PROGRAM]
+    with holdfast.sync.connect(cluster.url, cluster.api_key) as holder, ExitStack() as stack:
+        lock = holder.lock("at a repeat").acquire()
+        programs = [
+            stack.enter_context(Program(command, cluster, stdin=subprocess.PIPE, NAME=name, BLOCKS_AT=accept))
+            for name, accept in (("at the start", "waited=0"), ("at a repeat", "pass="))
+        ]
+        assert [program.said() for program in programs] == ["blocked", "blocked"]
+        end = time.monotonic() + 13  # The group would have dropped the waiter, and expired the job's lock.
+        while time.monotonic() < end:
+            assert state(cluster, "at a repeat")["waiters"] == 1
+            time.sleep(0.5)
+        lock.release()
+        for program in programs:
+            program.send("")
+            assert program.said() == "ran"
 
 
 def tenant_key(cluster, tenant, **quotas):
