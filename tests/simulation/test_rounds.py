@@ -231,7 +231,7 @@ def test_allowance_for_long_steps_does_not_extend_a_grant_that_was_not_seen(serv
 def test_time_in_the_queue_counts_from_the_first_round(service):
     service.waiter()
     service.wait(40)
-    detail = service.call("admin", type="lock.history", name=NAME)
+    detail = service.call("admin", type="lock.history", name=NAME)["result"]
     assert [waiter["waited_ms"] // 1000 for waiter in detail["waiters"]] == [40]
 
 

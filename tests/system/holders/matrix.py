@@ -41,13 +41,18 @@ EXEMPTIONS = (
     ),
     Exemption(
         ("full_queue",),
-        lambda way: not way.has(Trait.SDK) and not way.id.startswith("cli"),
+        lambda way: way.has(Trait.RAW) or way.has(Trait.POLLS) or way.id == "steps",
         "A full queue refuses a request over HTTP, gRPC or the Redis protocol at once.",
     ),
     Exemption(
         ("full_queue",),
         lambda way: way.recipe == "lock_all",
         "The second caller waits for a lower lock of the set, which the first one holds, and so finds an empty queue.",
+    ),
+    Exemption(
+        ("full_queue",),
+        lambda way: way.recipe == "once_without_retry",
+        "The second caller may get room in the window that the first one has just used up, and is then skipped.",
     ),
     Exemption(
         ("max_duration",),
