@@ -277,6 +277,7 @@ class CapacityMismatch(Rejected):
 _QUOTA_REMEDIES = {
     "held": "release locks that are not needed",
     "waiters": "let fewer callers wait at once",
+    "waiters_per_lock": "wait longer for room in the lock's queue",
     "sessions": "close sessions that are not needed",
 }
 

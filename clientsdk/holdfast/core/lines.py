@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from functools import partial
 from itertools import filterfalse, islice
+from math import inf
 from operator import attrgetter
 from typing import Final
 
@@ -23,6 +24,8 @@ FLIGHT_MAX: Final = 128
 PROBE_PAUSE_MS_MIN: Final = 30.0
 """The first pause between probes. It is short because a group's share of ``waiters`` may be about to grow."""
 PROBE_PAUSE_MS_MAX: Final = 2000.0
+RETRY_PAUSE_MS_MIN: Final = 250.0
+"""The time after a line's refusal from which a caller that arrives or gives up makes the line try again."""
 SPARE_DIVISOR: Final = 8
 """After a refusal, a line leaves ``1 / SPARE_DIVISOR`` of its places to other clients, which could otherwise starve."""
 
@@ -64,6 +67,7 @@ class _Line:
         """Those of them that have been sent. The others are *held back*."""
         self.tickets: set[LineHold] = set()
         self.backlog: _Backlog | None = None
+        self.refused_ms = 0.0
         self.is_probing = False
         self.has_moved = False
         """Whether an acquire has been queued since the line's last refusal or turn to probe."""
@@ -100,7 +104,10 @@ class Lines:
         """Whether :meth:`send_due` may have something to send."""
         self._turns: deque[_Line] = deque()
         """The lines that have yet to probe in this round."""
-        self._timer_number = 0
+        self._probe_ms = inf
+        """The time of the next probes."""
+        self.heard_ms = 0.0
+        """The time at which a group has last refused or accepted an acquire of a line."""
         self._outages_ms: dict[int, float] = {}
         """The time at which the held-back acquires were last notified of an outage, by group."""
 
@@ -138,7 +145,23 @@ class Lines:
         line.unqueued[hold] = None
         if may_send:
             line.flight.add(hold)
+        elif self._may_be_free(line):
+            self._due_lines[line] = None
+            self._send_soon()
         return may_send
+
+    def _may_be_free(self, line: _Line) -> bool:
+        """Return whether a refused line's lock may have become free. Among many lines, its next probe is far away."""
+        is_idle = line.backlog is not None and not line.flight and not line.tickets
+        return is_idle and self._runtime.clock() >= line.refused_ms + RETRY_PAUSE_MS_MIN
+
+    def try_last(self, hold: LineHold) -> bool:
+        """Return whether a refused acquire whose wait is over gets a last attempt, which the caller must send."""
+        line = self._lines[hold.line_key]
+        if next(iter(line.unqueued)) is not hold or not self._may_be_free(line):
+            return False
+        line.flight.add(hold)
+        return True
 
     def resume(self, hold: LineHold) -> None:
         """Restore an acquire that was held back before a reload. All of them enter again, ordered by their places."""
@@ -173,7 +196,7 @@ class Lines:
                 del self._sole[hold.line_key]
                 hold.line_key = ""
             return True
-        backlog = line.backlog
+        backlog, self.heard_ms = line.backlog, self._runtime.now_ms
         older = next(each for each in line.unqueued if each is hold or each not in line.flight)
         line.flight.remove(hold)
         if older is hold:
@@ -199,13 +222,13 @@ class Lines:
         line = self._line(key)
         line.flight.discard(hold)
         line.is_probing = line.has_moved = False
+        line.refused_ms = self.heard_ms = self._runtime.now_ms
         if is_urgent:
             line.unqueued.move_to_end(hold, last=False)
         is_share = error.which == "waiters"
         backlog = self._backlogs.get(group if is_share else key)
         if backlog is None:
             if is_share or not self._backlogs:
-                self._timer_number += 1
                 self._set_timer(PROBE_PAUSE_MS_MIN)
             backlog = _Backlog(group if is_share else key, error)
             self._backlogs[backlog.key] = backlog
@@ -306,13 +329,17 @@ class Lines:
     # Probing.
 
     def _set_timer(self, pause_ms: float) -> None:
-        delay_ms = pause_ms * self._runtime.rng.uniform(1.0, 1.25)
-        self._runtime.after(delay_ms, partial(self._on_timer, self._timer_number, pause_ms))
+        """Schedule the next probes, unless they come sooner anyway."""
+        now_ms, delay_ms = self._runtime.clock(), pause_ms * self._runtime.rng.uniform(1.0, 1.25)
+        if now_ms + delay_ms < self._probe_ms:
+            self._probe_ms = now_ms + delay_ms
+            self._runtime.after(delay_ms, partial(self._on_timer, self._probe_ms, pause_ms))
 
-    def _on_timer(self, number: int, pause_ms: float) -> None:
+    def _on_timer(self, due_ms: float, pause_ms: float) -> None:
         """Probe with the oldest line of each group, and with one more line in turn, whose lock may be free by now."""
-        if number != self._timer_number:
+        if due_ms != self._probe_ms:
             return
+        self._probe_ms = inf
         if not self._backlogs:
             self._turns.clear()
             return

@@ -206,12 +206,14 @@ def test_exit_sends_no_held_back_acquire(world, peer, holder):
     assert world.counts()["waiters"] == 0
 
 
-def test_outage_ends_only_the_waits_without_a_limit(world, peer, other, holder):
+def test_outage_ends_only_the_waits_without_a_limit_and_only_after_their_ttl(world, peer, other, holder):
     limit(world, waiters_per_lock=1)
     [queued] = wait_for(other, ["a"])
-    patient, unlimited = wait_for(peer, ["a"] * 3, 120_000), wait_for(peer, ["a"] * 300)
+    patient, unlimited = wait_for(peer, ["a"] * 3, 2 * TTL_MS), wait_for(peer, ["a"] * 300)
     peer.cut()
-    world.pass_time(peer.core.timeout_ms + PROBE_MS)
+    world.pass_time(TTL_MS - 5000, 5000)
+    assert {lock.promise.error for lock in unlimited} == {None}
+    world.pass_time(3 * peer.core.timeout_ms + PROBE_MS)
     assert {type(lock.promise.error) for lock in unlimited} == {Unavailable}
     peer.connect()
     serve_in_order(world, holder, [queued])
@@ -256,3 +258,37 @@ def test_wait_without_a_limit_ends_after_a_day(world, peer, other, holder):
     [lock] = wait_for(peer, ["a"])
     world.step(WAIT_MS_MAX + 100)
     assert lock.promise.error.which == "waiters_per_lock"
+
+
+def test_busy_lock_does_not_keep_the_other_lines_from_retrying(world, peer, other):
+    limit(world, waiters=1)
+    busy, rare = name_in(1, "busy"), name_in(2, "rare")
+    others = wait_for(other, [rare, rare])
+    [delayed], workers = wait_for(peer, [rare]), wait_for(peer, [busy] * 3)
+    for lock in others:
+        lock.release()
+        world.settle()
+    for _ in range(50):
+        workers.pop(0).release()
+        world.settle()
+        workers += wait_for(peer, [busy])
+        world.pass_time(10, 10)
+    assert delayed.state() is State.HELD
+
+
+@pytest.mark.parametrize("has_newcomer", [False, True])
+def test_freed_lock_among_many_delayed_names_is_taken_for_a_newcomer_or_as_the_wait_ends(
+    world, peer, other, has_newcomer
+):
+    limit(world, waiters=1)
+    names = [name_in(1, f"name {number}") for number in range(50)]
+    holders = wait_for(other, [*names, names[0]])
+    delayed = wait_for(peer, names, 10_000)
+    world.pass_time(1000)
+    holders[40].release()
+    world.pass_time(1000)
+    if has_newcomer:
+        wait_for(peer, [names[40]], 5000)
+    world.pass_time(100 if has_newcomer else 8500)
+    assert delayed[40].state() is State.HELD
+    assert has_newcomer or {type(lock.promise.error) for lock in delayed[:40]} == {QuotaExceeded}

@@ -40,8 +40,8 @@ BUSY_PENDING: Final = 32
 It stays busy until a period has fewer acquires. A busy client holds its locks itself, because its batches then cost
 less than the agent's work for each lock.
 """
-BUSY_PENDING_MAX: Final = 9000
-"""The number of pending acquires at which a busy client sends the agent no more. The agent's own limit is 10,000."""
+PENDING_MAX: Final = 9000
+"""The number of pending acquires at which a client sends the agent no more. The agent's own limit is 10,000."""
 TTL_LEFT_AT_RENEWAL: Final = 1 - 1 / RENEWALS_PER_TTL
 """The share of the TTL that is left when a lease is renewed. The event loop may be blocked for that long."""
 REFRESH_STEPS: Final = 100
@@ -148,7 +148,7 @@ class AsyncAgentTransport:
         self._period_acquires += 1
         if not self._is_busy and self._period_acquires > BUSY_ACQUIRES and len(core.acquiring) >= BUSY_PENDING:
             self._is_busy, self._agent_names = True, {hold.name for hold in core.acquiring}
-        if self._is_busy and not (name in self._agent_names and 0 < len(core.acquiring) < BUSY_PENDING_MAX):
+        if len(core.acquiring) >= PENDING_MAX or (self._is_busy and not (name in self._agent_names and core.acquiring)):
             return False
         if self._transport.core.lines.is_delaying(name):
             return False
