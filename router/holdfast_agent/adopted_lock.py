@@ -137,7 +137,7 @@ class AdoptedLock(HeldLock):
     def _hand_over_if_expired(self) -> None:
         if self._state is Adoption.EXPIRED:
             self._state = Adoption.ENDED
-            self.upstream.core.group_of(self.name).hand_over(self.name, self.token)
+            self.group.hand_over(self.name, self.token)
 
     @property
     def in_doubt(self) -> bool:

@@ -142,7 +142,7 @@ async def test_many_watchers_of_a_large_lock_need_no_further_read(node: Node, ro
         for watch in watches:
             await anext(await closing.enter_async_context(aclosing(watch)))
         monkeypatch.setattr(local_transport, "UNSENT_BYTES_MAX", 8000)  # less than one body for each watcher
-        monkeypatch.setattr(core_watch, "Call", None)
+        monkeypatch.setattr(core_watch, "GroupRead", None)
         await router.operations.acquire(node.caller(router), Acquire(name="large", metadata="m" * 1000))
         states = await asyncio.gather(*map(anext, watches))
     assert all(state.held for state in states)

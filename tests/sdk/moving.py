@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 from holdfast_common.protocol.batches import internal_request
+from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, Options, encode
 from holdfast_common.protocol.limits import MOVE_PAUSE_MS_MAX, SLOTS
-from holdfast_common.protocol.messages import Msg, SlotTable
+from holdfast_common.protocol.messages import Msg, Refusal, SlotTable
 from holdfast_common.protocol.names import slot_of
-from holdfast_shard.machine.move_records import ExportSlots, PauseSlots
+from holdfast_shard.machine.move_records import ExportNames, ExportSlots, PauseSlots
 from tests.sdk.service import TENANT, Leader, Service
 
 NEW = 3
@@ -26,7 +29,12 @@ def with_owner(table: SlotTable, name: str, group: int) -> SlotTable:
     """Return the next version of the table, in which the slot of ``name`` belongs to ``group``."""
     moved = slot_of(TENANT, name)
     owners = (group if slot == moved else owner_of(table, slot) for slot in range(SLOTS))
-    return SlotTable(table.version + 1, b"".join(owner.to_bytes(2, "little") for owner in owners))
+    return SlotTable(table.version + 1, b"".join(owner.to_bytes(2, "little") for owner in owners), table.splits)
+
+
+def export_step(move: int, name: str, source: int, target: int) -> bytes:
+    """Return the step in which a group gives up what is quiet in the slot of ``name``."""
+    return encode(ExportNames(move, (slot_of(TENANT, name),), source, target))
 
 
 class MovingService(Service):
@@ -64,3 +72,34 @@ class MovingService(Service):
 
     def _step(self, leader: Leader, step: bytes) -> None:
         self._settle(leader, leader.apply(move_request(step)).events)
+
+
+class SplittingService(MovingService):
+    """A service whose slots leave their busy names behind."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.table = SlotTable(self.table.version + 1, self.table.groups, splits=True)
+
+    def export(self, name: str, source: int, target: int) -> None:
+        self._step(self.leaders[source], export_step(self._move, name, source, target))
+        last = self.leaders[source].machine.move_status().last
+        assert last.slots, f"nothing has left: {last.stayed}"
+        self._move += 1
+
+    def hand_over(self, name: str, group: int) -> None:
+        self.follow(name, self._source_of(name).group, group)
+        self.table = with_owner(self.table, name, group)
+
+    def follow(self, name: str, source: int, target: int) -> None:
+        """Move the quiet names in the slot of ``name`` without a change of the table."""
+        self.export(name, source, target)
+        self.import_from(source, target)
+
+    def import_from(self, source: int, target: int) -> None:
+        self._step(self.leaders[target], self.leaders[source].machine.exported)
+
+    def take_down(self, group: int) -> None:
+        """Make the router refuse all requests for a group, and its leader notify no watcher."""
+        self.refuse = lambda asked, kinds: Refusal(Code.UNAVAILABLE, "no leader") if asked == group else None
+        self.leaders[group].watches = Mock(take_notices=lambda *_: [])

@@ -213,14 +213,16 @@ async def test_prefix_watch_shows_a_lock_that_the_target_granted_before_the_tabl
         await until_shows(watch, name=A, held=True)
 
 
-async def test_prefix_watch_shows_a_release_that_it_missed_before_the_move(service, client, other):
+async def test_prefix_watch_shows_a_release_that_it_missed_before_the_move(service, client, other, monkeypatch):
     await other.offer(B)
     lock = await other.lock(A).acquire()
     watch = client.watch(prefix="jobs/")
     assert {(await anext(watch)).name for _ in range(2)} == {A, B}
-    service.leaders[1].forget(service.welcomed[0])
-    await lock.release()
-    service.move(A, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(service, "_tell_watchers", lambda leader: None)
+        await lock.release()
+        service.move(A, 2)
+    service.run(service.leaders[1])
     await until_shows(watch, name=A, held=False)
 
 

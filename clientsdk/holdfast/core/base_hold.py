@@ -432,7 +432,7 @@ class BaseHold(LineHold):
         if status == OK:
             self._finish_release()
         elif status == MOVED:
-            self.core.retry_after(MOVED_RETRY_MS, self._retry_release)
+            self.core.retry_after(MOVED_RETRY_MS, self._release_in_new_group)
         elif status == Status.NOT_HELD and self._waiter is not None and self._releasing_lease is not None:
             lease = self._releasing_lease  # If the slot has moved since, only the lease's own group knows the reason.
             LossQuery(lease.group, self.name, lease.number, self.token, self._on_late_release)
@@ -456,12 +456,16 @@ class BaseHold(LineHold):
         if isinstance(error, Rejected):
             self.core.retry_after(RETRY_MS_MAX, self._retry_release)
 
+    def _release_in_new_group(self) -> None:
+        if not self.core.closed:
+            self.group = self.core.group_of(self.name)
+        self._retry_release()
+
     def _retry_release(self) -> None:
         assert self._releasing_lease is not None
         if self.core.closed or self.core.clock() >= self._releasing_lease.until_ms:
             self._finish_release(ClientClosed("the client was closed") if self.core.closing else None)
         else:
-            self.group = self.core.group_of(self.name)
             self._send_release()
 
     def _finish_release(self, error: HoldfastError | None = None) -> None:

@@ -13,34 +13,46 @@ GENERATION_MS: Final = 600_000.0
 """The least time for which an unused redirect is kept. It is dropped within twice that time."""
 
 
+class _Target:
+    """The group of some redirects. They share this object, so that all of them can be dropped in constant time."""
+
+    __slots__ = ("group",)
+
+    def __init__(self, group: int) -> None:
+        self.group = group
+
+
 class Redirects:
     """The group of each hash for which the client does not use the slot table."""
 
     def __init__(self) -> None:
-        self._recent: dict[int, int] = {}
-        self._older: dict[int, int] = {}
+        self._recent: dict[int, _Target] = {}
+        self._older: dict[int, _Target] = {}
+        self._targets: dict[int, _Target] = {}
         self._aged_ms = 0.0
 
     def group_of(self, hashed: int) -> int:
         """Return the number of the hash's group, or ``SLOT_OWNER``."""
         if hashed in self._older:
             self._recent[hashed] = self._older.pop(hashed)
-        return self._recent.get(hashed, SLOT_OWNER)
+        target = self._recent.get(hashed)
+        return SLOT_OWNER if target is None else target.group
 
-    def set(self, hashed: int, group: int) -> None:
-        self._older.pop(hashed, None)
+    def set(self, hashed: int, group: int) -> bool:
+        """Note the hash's group, and return whether it was another one before."""
+        before = self.group_of(hashed)
         if group == SLOT_OWNER:
             self._recent.pop(hashed, None)
         else:
-            self._recent[hashed] = group
+            self._recent[hashed] = self._targets.setdefault(group, _Target(group))
+        return group != before
 
     def forget_group(self, group: int) -> bool:
-        """Drop the redirects to a group, and return whether there were any."""
-        if group not in self._recent.values() and group not in self._older.values():
-            return False
-        self._recent = {hashed: each for hashed, each in self._recent.items() if each != group}
-        self._older = {hashed: each for hashed, each in self._older.items() if each != group}
-        return True
+        """Drop the redirects to a group, and return whether there may have been any."""
+        target = self._targets.pop(group, None)
+        if target is not None:
+            target.group = SLOT_OWNER
+        return target is not None
 
     def forget_unused(self, now_ms: float) -> bool:
         """Drop the redirects that have not been used for a generation, and return whether there were any."""

@@ -19,56 +19,73 @@ from .lease import GroupClient
 
 SEARCH_AFTER_MS: Final = 250.0
 """The time without a useful response, beyond two round trips, after which the other groups are asked."""
-_HAS_NAME: Final = (Status.OK, Status.NOT_HELD, Status.CHANGED)
+NO_TOKEN: Final = 0
+"""A token that no grant has. A ``CHECK`` of it shows only whether a group has the name."""
+
+
+def patience_ms(group: GroupClient) -> float:
+    return SEARCH_AFTER_MS + 2000 * group.writes.round_trip_s
+
+
+def is_silent(group: GroupClient) -> bool:
+    """Return whether the client has had no response from a group lately, so that the group may be down."""
+    return group.runtime.clock() - max(group.writes.responded_ms, group.reads.responded_ms) >= patience_ms(group)
 
 
 class Search:
-    """Asks every group except ``skipped`` whether it has a name, and notes the one that does as a redirect.
+    """Asks ``groups`` whether they have a name, and notes the one that does as a redirect.
 
     ``on_end`` is called once, when a group has been found or all have responded or failed.
     """
 
     def __init__(
-        self, core: ClientCore, name: str, token: int, skipped: GroupClient, on_end: Callable[[Search], None]
+        self, core: ClientCore, name: str, token: int, groups: list[GroupClient], on_end: Callable[[Search], None]
     ) -> None:
-        self._core, self._name, self._on_end = core, name, on_end
+        self._core, self._name, self._token, self._on_end = core, name, token, on_end
         self.found: GroupClient | None = None
         self.is_held = False
         """Whether ``token`` holds the lock in the group that was found."""
         self.is_conclusive = True
         """Whether every group that has ended its part has said where the name is."""
-        groups = [group for group in core.all_groups() if group is not skipped]
         self._pending = len(groups)
         for group in groups:
-            group.reads.call(_Probe(self, group), Kind.CHECK.value, name, 0, token or 1)
+            self._probe(group, token)
         if not groups:
             on_end(self)
 
-    def on_probe(self, group: GroupClient, status: int | None, detail: object) -> None:
-        """Handle a group's response, or with the status None its failure."""
+    def _probe(self, group: GroupClient, token: int) -> None:
+        group.reads.call(_Probe(self, group, token), Kind.CHECK.value, self._name, 0, token)
+
+    def on_probe(self, group: GroupClient, token: int, status: int | None, detail: object) -> None:
+        """Handle a group's response to a ``CHECK`` of ``token``, or with the status None its failure."""
         if self.found is not None:
             return
+        is_redirected = status == Status.MOVED and bool(redirects_in(detail))
+        if status == Status.MOVED and not is_redirected and token != NO_TOKEN:
+            # The token is in the range of a delegated hold, if the group has the name at all.
+            self._probe(group, NO_TOKEN)
+            return
         self._pending -= 1
-        if status in _HAS_NAME:
-            self.found, self.is_held = group, status != Status.NOT_HELD
+        if status in (Status.OK, Status.NOT_HELD):
+            self.found, self.is_held = group, status == Status.OK or token != self._token
             self._core.expect(self._name, group)
-        elif not redirects_in(detail):
+        elif not is_redirected:
             self.is_conclusive = False
         if self.found is not None or not self._pending:
             self._on_end(self)
 
 
 class _Probe(StandaloneCaller):
-    def __init__(self, search: Search, group: GroupClient) -> None:
-        self._search, self._group = search, group
+    def __init__(self, search: Search, group: GroupClient, token: int) -> None:
+        self._search, self._group, self._token = search, group, token
 
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        self._search.on_probe(self._group, status, detail)
+        self._search.on_probe(self._group, self._token, status, detail)
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
-        self._search.on_probe(self._group, None, None)
+        self._search.on_probe(self._group, self._token, None, None)
 
 
 class Request(Protocol):
@@ -76,14 +93,14 @@ class Request(Protocol):
 
     @property
     def asked_group(self) -> GroupClient | None:
-        """The group to which the operation was last sent, or None once nobody needs its result."""
+        """The group to which the operation was last sent, or None once its result is no longer needed."""
 
     @property
     def was_moved(self) -> bool:
         """Whether the last response was ``MOVED``."""
 
     def start_again(self) -> None:
-        """Send the operation anew, and ignore what becomes of the earlier attempts."""
+        """Send the operation anew, if it is harmless that an earlier attempt may still be applied."""
 
 
 class Seeker:
@@ -97,22 +114,19 @@ class Seeker:
         self._core, self._request, self._name, self._token, self._ends_hold = core, request, name, token, ends_hold
         self._check_later()
 
-    def _patience_ms(self, group: GroupClient) -> float:
-        return SEARCH_AFTER_MS + 2000 * group.writes.round_trip_s
-
     def _check_later(self) -> None:
         group = self._request.asked_group
-        if group is not None and not self._core.closing:
-            self._core.after(self._patience_ms(group), self._check)
+        if group is not None and not self._core.closed:
+            self._core.after(patience_ms(group), self._check)
 
     def _check(self) -> None:
         group = self._request.asked_group
         if group is None or self._core.closed:
             return
         # A group that responds to other requests is only slow, and a search would add to the load.
-        silent_ms = self._core.clock() - max(group.writes.responded_ms, group.reads.responded_ms)
-        if self._core.connected and (self._request.was_moved or silent_ms >= self._patience_ms(group)):
-            Search(self._core, self._name, self._token, group, self._on_search_end)
+        if self._core.connected and (self._request.was_moved or is_silent(group)):
+            others = [each for each in self._core.all_groups() if each is not group]
+            Search(self._core, self._name, self._token, others, self._on_search_end)
         else:
             self._check_later()
 

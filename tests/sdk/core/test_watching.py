@@ -29,6 +29,7 @@ class Core:
 
     ready = True
     """Whether the slot table has come."""
+    splits = False
 
     def __init__(self) -> None:
         self.watches: dict[Watch, None] = {}

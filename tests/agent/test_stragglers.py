@@ -1,0 +1,66 @@
+"""An agent keeps and releases a straggler while the group of its slot does not help."""
+
+import pytest
+
+from holdfast.core.call import Call
+from holdfast_common.protocol.agent import AgentMsg, ClaimedHold, LeaseQuery, Release
+from holdfast_common.protocol.errors import Code
+from holdfast_common.protocol.frames import Kind, Status, encode
+from holdfast_common.protocol.messages import Msg, Refusal, SlotTable
+from tests.sdk import world as worlds
+from tests.sdk.moving import export_step, move_request, with_owner
+
+from .machine import A, after_a_crash, came_back, claim, held
+
+TTL_MS = 10_000
+
+
+@pytest.fixture(params=["slot's group is down", "slot is between two groups"])
+def strand(request, machine, monkeypatch):
+    """A function that leaves ``A`` behind in group 1, after which the slot's group 2 does not say where it is."""
+    world = machine.world
+
+    def apply(group, step):
+        world.tell(group, world.leaders[group].apply(move_request(step)).events)
+
+    def strand():
+        apply(1, export_step(1, A, 1, 2))
+        apply(2, world.leaders[1].machine.exported)
+        table = with_owner(SlotTable(1, worlds.TABLE.groups, splits=True), A, 2)
+        monkeypatch.setattr(worlds, "TABLE", table)
+        machine.peer.core.message(Msg.TABLE, 0, 0, encode(table))
+        if "down" in request.param:
+            world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no leader") if group == 2 else None
+        else:
+            apply(2, export_step(2, A, 2, 3))
+
+    return strand
+
+
+def keep_and_release(machine, wire, token):
+    machine.pass_time(2 * TTL_MS)
+    wire.ask(AgentMsg.LOOK, LeaseQuery(A, token, renew=True))
+    # Another client's check also recalls a delegated hold, which the agent must then settle.
+    Call(machine.world.peer().core, check := worlds.Promise(), int(Kind.CHECK), A, token)
+    machine.pass_time(1_000)
+    assert wire.answer().token == token
+    assert check.result[0] == Status.OK
+    wire.ask(AgentMsg.RELEASE, Release(A, token))
+    machine.pass_time(1_000)
+    wire.answer()
+    assert not machine.world.held(1, A, token)
+
+
+@pytest.mark.parametrize("is_delegated", [False, True])
+@pytest.mark.parametrize("crashes", [False, True])
+def test_lock_needs_only_its_group(machine, strand, is_delegated, crashes):
+    if is_delegated:
+        came_back(machine, ttl_ms=TTL_MS)
+    wire = machine.process()
+    token = held(wire, ttl_ms=TTL_MS).token
+    strand()
+    if crashes:
+        machine = after_a_crash(machine)
+        wire = machine.process()
+        claim(wire, ClaimedHold(A, token, TTL_MS))
+    keep_and_release(machine, wire, token)

@@ -1,0 +1,344 @@
+"""Locks, claims, lists and watches reach a name that has stayed in its group when its slot left."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+import holdfast
+from holdfast.core import search, watch_merge
+from holdfast.core.redirects import GENERATION_MS
+from holdfast_common.protocol.errors import Code
+from holdfast_common.protocol.frames import Kind
+from holdfast_common.protocol.messages import Refusal
+from holdfast_common.protocol.names import slot_of
+from tests.sdk.moving import NEW, MovingService, SplittingService
+from tests.sdk.service import KEY, TENANT, name_in
+from tests.sdk.test_moves import soon, waiters_in, waiting
+from tests.sdk.watching import until_shows
+from tests.support.polling import until
+from tests.support.steady_clock import steady_clocks
+
+A = name_in(1, "jobs/a")
+TAG = f"{{{A}}}/"
+"""A prefix in the slot of ``A``, and with its hash."""
+ONE, TWO = f"{TAG}1", f"{TAG}2"
+
+
+@pytest.fixture
+async def service(monkeypatch):
+    monkeypatch.setattr(search, "SEARCH_AFTER_MS", 20.0)
+    monkeypatch.setattr(watch_merge, "ARRIVAL_MS", 20.0)
+    with steady_clocks():
+        service = SplittingService()
+        await service.start()
+        yield service
+        await service.stop()
+
+
+def fresh_client(service):
+    return holdfast.connect(service.url, KEY, timeout=2.0)
+
+
+def group_of(client, name):
+    return client._transport.core.group_of(name).number
+
+
+async def move(service, name, group, *clients):
+    """Move the name's slot, and wait until the clients have the table."""
+    service.move(name, group)
+    await until(lambda: all(each._transport.core.table_version == service.table.version for each in clients))
+
+
+def reads(service):
+    return sum(kind in (Kind.GET, Kind.CHECK, Kind.LIST) for kind in service.kinds())
+
+
+# Holders.
+
+
+@pytest.fixture(params=["slot's group is down", "slot is between two groups"])
+def cut_off(request, service):
+    """A function after which the group ``NEW`` does not say where the straggler ``A`` is."""
+    return lambda: service.take_down(NEW) if "down" in request.param else service.export(A, NEW, 2)
+
+
+async def test_own_lock_needs_only_its_group(service, client, cut_off):
+    lock = await client.lock(A).acquire()
+    await move(service, A, NEW, client)
+    cut_off()
+    await lock.renew()
+    assert await client.check(lock.id)
+    await lock.release()
+    assert not (await client.get(A)).held
+
+
+async def test_rejected_release_is_repeated_in_the_group_of_the_lock(service, client):
+    lock = await client.lock(A).acquire()
+    await move(service, A, NEW, client)
+    refusals = [Refusal(Code.FORBIDDEN, "not now")]
+    service.refuse = lambda group, kinds: refusals.pop() if refusals else None
+    with pytest.raises(holdfast.Rejected):
+        await lock.release()
+    await until(lambda: service.count(1, Kind.RELEASE))
+    assert not service.count(NEW, Kind.RELEASE)
+
+
+async def use_lock_id(client, operation, lock):
+    if operation == "renew":
+        assert await client.renew(lock.id, 60) > 50
+    elif operation == "check":
+        assert await client.check(lock.id)
+    elif operation == "get":
+        assert (await client.get(A)).held
+    else:
+        await client.release(lock.id)
+        assert not (await client.get(A)).held
+
+
+@pytest.mark.parametrize("operation", ["renew", "check", "get", "release"])
+async def test_lock_id_needs_only_the_group_of_the_lock(service, other, cut_off, operation):
+    lock = await other.lock(A).acquire()
+    service.move(A, NEW)
+    cut_off()
+    async with fresh_client(service) as client:
+        await use_lock_id(client, operation, lock)
+
+
+@asynccontextmanager
+async def client_with_stale_redirect(service, other):
+    """Yield a client that is redirected for ``A`` to group 1, which no longer has the name and is down."""
+    async with fresh_client(service) as client:
+        async with other.lock(A):
+            await move(service, A, NEW, client, other)
+            await client.get(A)
+        service.follow(A, 1, NEW)
+        assert group_of(client, A) == 1
+        service.take_down(1)
+        yield client
+
+
+@pytest.mark.parametrize("operation", ["renew", "check", "get", "release"])
+async def test_lock_id_works_despite_a_stale_redirect_to_a_down_group(service, other, operation):
+    async with client_with_stale_redirect(service, other) as client:
+        await use_lock_id(client, operation, await other.lock(A).acquire())
+
+
+async def test_watch_starts_despite_a_stale_redirect_to_a_down_group(service, other):
+    async with client_with_stale_redirect(service, other) as client, other.lock(A):
+        await until_shows(client.watch(A), held=True)
+
+
+async def test_done_needs_only_the_group_of_the_lock(service, client, cut_off):
+    await client.offer(A)
+    claim = await client.claim_any([A]).acquire()
+    await move(service, A, NEW, client)
+    cut_off()
+    await claim.done()
+    assert not (await client.get(A)).marks
+
+
+async def test_proclaim_needs_only_the_group_of_the_lock(service, client, cut_off):
+    election = client.election(A)
+    async with election.campaign("first") as leadership:
+        await move(service, A, NEW, client)
+        cut_off()
+        await leadership.proclaim("second")
+        assert (await client.get(A)).holders[0].metadata == b"second"
+
+
+async def test_new_waiter_joins_the_queue_of_a_straggler(service, client, other):
+    lock = await other.lock(A).acquire()
+    await move(service, A, NEW, client)
+    async with client.session() as session:
+        acquiring = await waiting(service, session.lock(A), 1)
+        await lock.release()
+        assert (await soon(acquiring)).held
+
+
+# Redirects.
+
+
+@pytest.fixture
+async def redirected(service, client, other):
+    """A client that knows that the straggler ``A`` is in group 1."""
+    await other.lock(A).acquire()
+    await move(service, A, NEW, client)
+    await client.get(A)
+    assert group_of(client, A) == 1
+    return client
+
+
+@pytest.mark.parametrize(("code", "group"), [(Code.THROTTLED, 1), (Code.OVERLOADED, 1), (Code.UNAVAILABLE, NEW)])
+async def test_only_a_failure_of_its_group_ends_a_redirect(service, redirected, code, group):
+    refusals = [Refusal(code, "not now", 1)]
+    service.refuse = lambda *_: refusals.pop() if refusals else None
+    await redirected.get(name_in(1, "another"))
+    assert not refusals
+    assert group_of(redirected, A) == group
+
+
+@pytest.mark.parametrize(("is_used", "group"), [(True, 1), (False, NEW)])
+async def test_redirect_is_forgotten_unless_it_is_used(redirected, is_used, group):
+    core = redirected._transport.core
+    clock = core.clock
+    for generation in (1, 2, 3):
+        core.clock = lambda generation=generation: clock() + generation * GENERATION_MS
+        core.advance()
+        if is_used:
+            core.group_of(A)
+    core.clock = clock
+    assert group_of(redirected, A) == group
+
+
+@pytest.mark.parametrize("has_followed", [False, True])
+@pytest.mark.parametrize("in_one_batch", [False, True])
+async def test_writes_keep_their_order_across_a_redirect(service, client, other, has_followed, in_one_batch):
+    lock = await other.lock(ONE).acquire()
+    await move(service, A, NEW, client)
+    if has_followed:
+        await client.get(TWO)
+        await lock.release()
+        service.follow(A, 1, NEW)
+    service.hold()
+    writes = []
+    for write in (client.offer, client.withdraw, client.offer, client.withdraw):
+        writes.append(asyncio.ensure_future(write(TWO)))
+        if not in_one_batch:
+            await until(lambda: service.holding)
+    service.deliver()
+    assert await soon(asyncio.gather(*writes)) == [1, 1, 1, 1]
+
+
+# Claims.
+
+
+async def test_waiting_worker_follows_a_tag_that_moves_with_its_slot(service, client, other):
+    claiming = await waiting(service, client.claim_any(prefix=TAG), 1)
+    service.move(A, NEW)
+    await until(lambda: (waiters_in(service, 1), waiters_in(service, NEW)) == (0, 1))
+    await other.offer(ONE)
+    assert (await soon(claiming)).name == ONE
+
+
+@pytest.mark.parametrize("starts_after_the_move", [False, True])
+async def test_waiting_worker_follows_a_tag_that_leaves_later(service, client, other, starts_after_the_move):
+    async with other.lock(ONE):
+        if starts_after_the_move:
+            await move(service, A, NEW, client)
+        claiming = await waiting(service, client.claim_any(prefix=TAG), 1)
+        if not starts_after_the_move:
+            await move(service, A, NEW, client)
+    service.follow(A, 1, NEW)
+    await until(lambda: (waiters_in(service, 1), waiters_in(service, NEW)) == (0, 1))
+    await other.offer(TWO)
+    assert (await soon(claiming)).name == TWO
+
+
+async def test_waiting_worker_follows_a_move_of_whole_slots_that_was_open_when_splitting_began(service, client, other):
+    claiming = await waiting(service, client.claim_any(prefix=TAG), 1)
+    MovingService.hand_over(service, A, NEW)
+    service.announce_table()
+    await other.offer(ONE)
+    assert (await soon(claiming)).name == ONE
+
+
+@pytest.mark.parametrize("choice", [{"prefix": TAG}, {"names": [ONE]}])
+async def test_waiting_claim_keeps_its_place_when_its_slot_leaves(service, client, other, choice):
+    lock = await other.lock(ONE).acquire()
+    await other.offer(ONE)
+    claiming = await waiting(service, client.claim_any(**choice), 1)
+    await move(service, A, NEW, client)
+    await client.get(ONE)
+    await lock.release()
+    assert (await soon(claiming)).name == ONE
+    assert service.kinds().count(Kind.CLAIM) == 1
+
+
+async def test_claim_splits_its_names_between_a_slot_and_its_straggler(service, client, other):
+    sibling = next(name for name in map(str, range(100_000)) if slot_of(TENANT, name) == slot_of(TENANT, A))
+    lock = await other.lock(A).acquire()
+    await move(service, A, NEW, client, other)
+    await other.lock(sibling).acquire()
+    claiming = await waiting(service, client.claim_any([A, sibling]), 1, NEW)
+    await lock.release()
+    assert (await soon(claiming)).name == A
+
+
+# Lists and watches.
+
+
+async def test_fresh_client_pages_through_a_tag_that_straggles_and_then_follows(service, other):
+    names = [f"{TAG}{number}" for number in range(6)]
+    await other.offer(*names)
+    lock = await other.lock(names[0]).acquire()
+    service.move(A, NEW)
+    async with fresh_client(service) as client:
+        listing = aiter(client.list(TAG, page=2))
+        listed = [(await anext(listing)).name for _ in range(4)]
+        await lock.release()
+        service.follow(A, 1, NEW)
+        assert listed + [info.name async for info in listing] == names
+
+
+async def test_new_watch_and_list_cost_as_many_reads_after_a_growth_as_before(service, other):
+    names = [name_in(1, f"jobs/{number}") for number in range(20)]
+    for name in names:
+        await other.lock(name).acquire()
+
+    async def count_reads():
+        before = reads(service)
+        async with fresh_client(service) as client:
+            assert {info.name async for info in client.list("jobs/")} == set(names)
+            watch = client.watch(prefix="jobs/")
+            assert {info.name for _ in names if (info := await soon(anext(watch))).held} == set(names)
+            await until(lambda: not client._transport.core.busy)
+        return reads(service) - before
+
+    before = await count_reads()
+    for name in names:
+        service.move(name, 2)
+    assert await count_reads() == before
+
+
+@pytest.mark.parametrize("target", [{"name": ONE}, {"prefix": TAG}, {"prefix": "{"}], ids=["name", "tag", "prefix"])
+@pytest.mark.parametrize("starts_after_the_move", [False, True])
+async def test_watch_follows_a_straggler_and_reports_each_state_once(
+    service, client, other, target, starts_after_the_move
+):
+    lock = await other.lock(ONE).acquire()
+    if starts_after_the_move:
+        await move(service, A, NEW, client)
+    watch = client.watch(**target)
+    assert (await soon(anext(watch))).held
+    if not starts_after_the_move:
+        await move(service, A, NEW, client)
+    await lock.release()
+    assert not (await soon(anext(watch))).held
+    service.follow(A, 1, NEW)
+    async with other.lock(ONE) as again:
+        assert (await soon(anext(watch))).holders[0].token == again.token
+    assert not (await soon(anext(watch))).held
+
+
+@pytest.mark.parametrize("target", [{"name": TWO}, {"prefix": TAG}, {"prefix": "{"}], ids=["name", "tag", "prefix"])
+@pytest.mark.parametrize("is_slow", [False, True])
+async def test_watch_never_shows_a_mark_as_gone_that_follows_its_slot(service, client, other, target, is_slow):
+    await other.offer(TWO)
+    async with other.lock(ONE):
+        await move(service, A, NEW, client)
+    watch = client.watch(**target)
+    assert (await soon(anext(watch))).marks
+    before = service.count(1, Kind.LIST) + service.count(NEW, Kind.GET)
+    service.export(A, 1, NEW)
+    if is_slow:  # The watch finds the name in neither group.
+        service.elect(1)
+        await until(lambda: service.count(1, Kind.LIST) + service.count(NEW, Kind.GET) > before + 1)
+    service.import_from(1, NEW)
+    async with other.lock(TWO):
+        info = await soon(anext(watch))
+        assert (info.name, info.held, len(info.marks)) == (TWO, True, 1)
+    await other.withdraw(TWO)
+    await until_shows(watch, name=TWO, held=False, marks=())
