@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -56,6 +57,7 @@ async def test_break_follows_a_name_that_has_moved_but_its_retry_does_not(node, 
     group, slot = router.directory.locate(1, "moving")
     places = itertools.chain([(3 - group, slot)] * 3, itertools.repeat((group, slot)))
     monkeypatch.setattr(lock_admin, "_locate", lambda tenant, name: next(places))
+    monkeypatch.setattr(lock_admin._prior_state_reader, "lock_by_route", AsyncMock(return_value={}))
     caller, request = node.caller(router, request=os.urandom(16)), BreakLock("moving", now=True)
     await operations.acquire(node.caller(router), Acquire(name="moving"))
     await operations.administer(caller, request)

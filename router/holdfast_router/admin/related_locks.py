@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
@@ -12,12 +11,22 @@ from msgspec import Struct
 
 from holdfast_common.protocol.admin.requests import LockDetail
 from holdfast_common.protocol.batches import page_options
-from holdfast_common.protocol.frames import HoldsView, Kind, LockView, Mode, Options, RankedPage, WaiterView
+from holdfast_common.protocol.frames import (
+    FROM_OWNER,
+    Answers,
+    HoldsView,
+    Kind,
+    LockView,
+    Mode,
+    Options,
+    RankedPage,
+    WaiterView,
+)
 from holdfast_common.protocol.limits import LIST_PAGE_MAX
 from holdfast_common.protocol.names import check_name, check_tree_name, folders_of
 from holdfast_common.protocol.tenants import Tenant
 
-from ..meta.client import InternalClient, Locate, detail_of, read_lock
+from ..meta.client import InternalClient, Locate, Route, detail_of
 from .fan_out import call_each
 from .locks import GROUP_TIMEOUT_S, lock_detail
 
@@ -72,7 +81,10 @@ class RelatedLocks:
         """Return the conflicts of a tree lock with its ancestors and descendants that start with ``prefix``."""
         check_name(name)
         check_tree_name(name)
-        read = partial(read_lock, self._internal, self._locate, tenant.number, wait_s=GROUP_TIMEOUT_S, charged=charged)
+
+        async def read(name: str, kind: Kind) -> Answers:
+            route = Route(self._internal, self._locate, tenant.number, name)
+            return await route.read(kind, wait_s=GROUP_TIMEOUT_S, charged=charged)
 
         async def read_view(name: str) -> LockView:
             return detail_of(await read(name, Kind.GET), LockView)
@@ -98,14 +110,14 @@ class RelatedLocks:
 
     async def _descendants(self, tenant: int, name: str, charged: bool) -> tuple[list[LockView], bool]:
         """Return the first locks below a name, and whether there may be more. A tree's names are all in one slot."""
-        group, slot = self._locate(tenant, name)
+        route = Route(self._internal, self._locate, tenant, f"{name}/")
         views: list[LockView] = []
-        cursor = start = f"{slot}:"
+        cursor = start = f"{route.slot}:"
         for _ in range(DESCENDANT_PAGES_MAX):
-            answers = await self._internal.ask(
-                group, tenant, Kind.LIST, wait_s=GROUP_TIMEOUT_S, name=f"{name}/",
-                options=page_options(LIST_PAGE_MAX, cursor), charged=charged,
-            )  # fmt: skip
+            options = page_options(LIST_PAGE_MAX, cursor)
+            answers = await route.read(
+                Kind.LIST, wait_s=GROUP_TIMEOUT_S, charged=charged, token=FROM_OWNER, options=options
+            )
             page = detail_of(answers, RankedPage)
             views += page.locks
             cursor = page.cursor

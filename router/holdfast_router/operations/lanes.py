@@ -8,9 +8,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from holdfast.errors import InvalidArgument, InvalidLockID
+from holdfast.core.call import HOLDER_KINDS
+from holdfast.errors import InvalidArgument, InvalidLockID, InvalidName
+from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import SlotTable
-from holdfast_common.protocol.names import slot_of, tag_of
+from holdfast_common.protocol.names import check_name, hash_of, tag_of
+from holdfast_common.protocol.redirects import SLOT_OWNER
 from holdfast_common.protocol.security.lockid import parse_lock_id
 
 from ..admission.limiter import FIRST_MULTI_GROUP_LANE, NO_GROUP
@@ -19,6 +22,7 @@ from .recipe_requests import Claim, Finish, Offer, Withdraw
 from .request_limits import kind_of
 from .requests import Batch, Watch
 from .signed_text import RECEIPT_PREFIX, Receipt, TextSigner
+from .stragglers import Stragglers, is_stalled
 
 _MULTI_NAME: Final = frozenset({Batch, Offer, Withdraw, Claim})
 _MULTI_GROUP_LANE: Final = FIRST_MULTI_GROUP_LANE
@@ -26,10 +30,13 @@ _MULTI_GROUP_LANE: Final = FIRST_MULTI_GROUP_LANE
 
 
 class Lanes:
-    def __init__(self, groups: Groups, table_of: Callable[[int], SlotTable], signer: TextSigner) -> None:
+    def __init__(
+        self, groups: Groups, table_of: Callable[[int], SlotTable], signer: TextSigner, stragglers: Stragglers
+    ) -> None:
         self._groups = groups
         self._table_of = table_of
         self._signer = signer
+        self._stragglers = stragglers
 
     def lane_of(self, tenant: int, request: Struct) -> int:
         if type(request) not in _MULTI_NAME:
@@ -50,6 +57,27 @@ class Lanes:
         # A claim that has candidates in several groups continues without a stalled one.
         return {self._lane_of_name(tenant, "", request)} if isinstance(request, Claim) and len(lanes) > 1 else lanes
 
+    async def find_stragglers(self, tenant: int, request: Struct) -> None:
+        """Look in other groups for the locks of operations that would count in a stalled lane.
+
+        Only a holder's operation is worth that, or one whose lane comes from a redirect, which may be outdated.
+        """
+        if not self._table_of(tenant).splits:
+            return
+        names: set[str] = set()
+        operations: list[Struct] = list(request.operations) if isinstance(request, Batch) else [request]
+        for operation in operations:
+            if not is_stalled(self._groups, self._lane_of_one(tenant, operation)):
+                continue
+            name = self._lock_name_of(tenant, operation)
+            is_redirected = self._stragglers.redirect_of(tenant, hash_of(tenant, name)) != SLOT_OWNER
+            if is_redirected or kind_of(type(operation)) in HOLDER_KINDS:
+                with suppress(InvalidName):  # The operation will report the error.
+                    check_name(name)
+                    names.add(name)
+        if names:
+            await self._stragglers.search(tenant, names)
+
     def _lane_of_one(self, tenant: int, operation: Struct) -> int:
         if type(operation) is Watch:
             return NO_GROUP  # Starting a watch does not wait for a group.
@@ -60,10 +88,13 @@ class Lanes:
         if not name:
             return _MULTI_GROUP_LANE + 1 + kind_of(type(operation))
         try:
-            offset = 2 * slot_of(tenant, name)
+            hashed = hash_of(tenant, name)
         except UnicodeEncodeError:
             return NO_GROUP  # The operation will reject the name.
-        owners = self._table_of(tenant).groups
+        table = self._table_of(tenant)
+        if table.splits and (group := self._stragglers.redirect_of(tenant, hashed)) != SLOT_OWNER:
+            return group
+        owners, offset = table.groups, 2 * (hashed % SLOTS)
         return owners[offset] | owners[offset + 1] << 8
 
     def _lock_name_of(self, tenant: int, operation: Struct) -> str:

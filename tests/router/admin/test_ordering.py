@@ -128,19 +128,19 @@ async def test_session_pages_are_sorted_and_keep_the_parts_of_a_session_together
     assert [len(dict(page)) for page in pages] == [10, 10, 9]
 
 
-async def test_list_under_a_tag_does_not_continue_at_a_position_in_another_group():
+async def test_list_under_a_tag_continues_at_its_position_in_another_group():
     reads = []
 
     async def ask(group, *_, options, **__):
         reads.append((group, options.cursor))
-        return Answers(bytes([Status.OK]), [0], [0], {0: [[], "7:{t}a"]})
+        return Answers(bytes([Status.OK]), [0], [0], {0: [[], "7:{t}b"]})
 
     admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: GROUPS, lambda tenant, name: (2, 7), None)
-    cursor = "1/3000:"  # The tag's slot has moved since the previous page.
+    cursor = "1/7:{t}a"  # The tag's slot has moved since the previous page.
     for _ in range(2):
         page = await admin.locks(SimpleNamespace(number=1), ListLocks(prefix="{t}", cursor=cursor), charged=False)
         cursor = page.cursor
-    assert reads == [(2, ""), (2, "7:{t}a")]
+    assert reads == [(2, "7:{t}a"), (2, "7:{t}b")]
 
 
 async def test_page_that_needs_many_reads_delays_the_next_sorted_list_of_its_tenant():
