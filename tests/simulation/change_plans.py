@@ -20,6 +20,7 @@ NODES_MAX = 6
 GROUPS = (1, 2, 3)
 NARROW_SHARE = 0.95
 OLD_CLAIMS_SHARE = 0.3
+WHOLE_SLOTS_SHARE = 0.2
 CHANGES_MAX = 5
 CHANGE_KINDS = {
     "set_replicas": 8, "join": 5, "remove": 6, "remove_and_cancel": 2, "lose_and_remove": 4, "replace_by_address": 3,
@@ -74,13 +75,13 @@ def draw_changing_plan(seed: int, *, has_recipes: bool) -> Plan:
         meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
         replicas=replicas,
         changes=changes,
-        ambushes=tuple(_ambush(chance, changes) for _ in range(chance.randint(2, 5))),
+        ambushes=tuple(draw_ambush(chance, changes) for _ in range(chance.randint(2, 5))),
         narrow=chance.random() < NARROW_SHARE,
         old_claims=chance.random() < OLD_CLAIMS_SHARE,
     )
     if chance.random() < LOST_CHANGE_SHARE:
         plan = replace(plan, ambushes=(*plan.ambushes, *LOST_CHANGE))
-    return plan
+    return replace(plan, whole_slots=chance.random() < WHOLE_SLOTS_SHARE)
 
 
 def _changes(chance: random.Random, plan: Plan, replicas: int, *, has_zones: bool) -> tuple[Change, ...]:
@@ -115,7 +116,7 @@ def _changes(chance: random.Random, plan: Plan, replicas: int, *, has_zones: boo
     return tuple(changes)
 
 
-def _ambush(chance: random.Random, changes: tuple[Change, ...]) -> Ambush:
+def draw_ambush(chance: random.Random, changes: tuple[Change, ...]) -> Ambush:
     moments = MOVE_MOMENTS if chance.choice(changes).what == "set_groups" else VOTER_MOMENTS + NODE_MOMENTS
     seconds = round(chance.choice((0.3, 2.0)) * chance.random(), 3)
     return Ambush(chance.choice(moments), chance.choice(VICTIMS), chance.choice(BLOWS), chance.randrange(3), seconds)

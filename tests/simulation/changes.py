@@ -2,7 +2,8 @@
 
 The cluster has settled when every group has the wanted numbers of voters and slots, no other node has files of it, no
 other placement is spread better, the leaders are in the leader zone, and ``cluster show`` agrees. Removed nodes and old
-copies of a directory must have stopped.
+copies of a directory must have stopped. Where slots split, a drained group may keep one slot, and every free straggler
+must have followed its slot.
 """
 
 from __future__ import annotations
@@ -16,10 +17,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast_common.protocol.admin.cluster import ClusterInfo
+from holdfast_common.protocol.levels import SPLIT_SLOTS_LEVEL
 from holdfast_common.protocol.security.join_tokens import JoinToken, parse_join_token
 from holdfast_common.protocol.tenants import DEFAULT_POOL
 from holdfast_common.servers.formation import FormationError
 from holdfast_shard.node.cluster.old_copies import WRITES_FILE, OldCopy
+from tests.simulation.change_plans import GROUPS
 from tests.simulation.failures import NoProgress, Violation
 from tests.simulation.network import SERVICE
 from tests.simulation.plan import Change, Plan
@@ -42,6 +45,7 @@ PATIENCE_S = 4.0
 WRITES_AHEAD = 5
 """The number of writes by which a copy must be behind, because a node writes a little before it meets a peer."""
 PAUSES_MS = (5, 50, 250)
+BACKUP_AFTER_S = 2.0
 RULE = "the cluster settles"
 
 
@@ -86,12 +90,25 @@ class Changes:
         await self._until(lambda: len(self._logs.pools.slots) > len(self._plan.pools))
         while not (info := await self._show()).settled:
             self._waits_for = f"cluster show reports {info.waiting}"
+            await self._repeat_pinned_change(info)
             await asyncio.sleep(LOOK_S)
         is_early = any(len(each.voters) != info.wanted.replicas or each.learners for each in info.groups[1:])
-        is_early |= any(each.slots != each.wanted_slots for each in info.groups)
+        is_early |= any(each.slots > max(each.wanted_slots, self._splits(each.group)) for each in info.groups)
         if is_early or any(each.state != "active" for each in info.nodes):
             self._world.violate(Violation(RULE, f"cluster show reports it too early: {info}"))
         self._waits_for = ""
+
+    def _splits(self, group: int) -> bool:
+        slots = self._logs.pools.slots_of(group)
+        return slots is not None and slots.splits
+
+    async def _repeat_pinned_change(self, info: ClusterInfo) -> None:
+        """Follow the advice of ``cluster show`` on a change that began before the upgrade."""
+        pinned = [each.group for each in info.waiting if each.reason == "pinned" and not self._splits(each.group)]
+        if pinned and info.level >= SPLIT_SLOTS_LEVEL and self._plan.may_split:
+            pool = self._membership.layout.pools_by_group()[pinned[0]]
+            await self.set_groups(Change(self._world.now, "set_groups", pool.size, pool.number))
+            self._world.count("state: pinned change repeated after the upgrade")
 
     async def _show(self) -> ClusterInfo:
         return msgspec.convert(await self._operator.insist({"type": "cluster.show"}), ClusterInfo)
@@ -118,6 +135,16 @@ class Changes:
         pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
         fields = {"groups": change.number, "pause_ms": pause_ms}
         await self._operator.insist({"type": "cluster.set", **fields, **await self._pool_of(change)})
+
+    async def upgrade_up_to(self, change: Change) -> None:
+        """Run an upgrade that is interrupted after the lock group with the change's number."""
+        self._operator.raised_groups = range(1, change.number + 1)
+        await self._operator.insist({"type": "cluster.upgrade"}, unless="outcome-unknown")
+        self._world.count("state: upgrade interrupted")
+
+    async def upgrade(self, change: Change) -> None:
+        self._operator.raised_groups = None
+        await self._operator.insist({"type": "cluster.upgrade"})
 
     async def _pool_of(self, change: Change) -> dict[str, str]:
         """Wait for the pool of a change to be founded, and return the field that names it."""
@@ -292,6 +319,20 @@ class Changes:
         for machine in [each for each in self._nodes if self._membership.layout.is_removed(each.number)]:
             self._nemesis.retire(machine)
         world.count("state: change settled")
+        for pool in self._membership.layout.pools:
+            if not set(pool.drained_groups).isdisjoint(self._logs.pools.slots[pool.number].placement.owners):
+                world.count("state: drain settled at one slot")
+
+    def before_backup(self) -> None:
+        """Change the groups once more, if the plan has done so, and let some or all of the moves happen."""
+        world, home = self._world, self._plan.home
+        if any(change.what == "set_groups" for change in self._plan.changes):
+            chance, size = world.stream("change before the backup"), self._membership.layout.pools[home].size
+            groups = chance.choice([number for number in GROUPS if number != size])
+            self._operator.spawn(self.set_groups(Change(world.now, "set_groups", groups, home)), "change of groups")
+            world.run(world.now + chance.uniform(0.0, BACKUP_AFTER_S))
+            if self._logs.pools.slots[home].placement.stragglers:
+                world.count("state: backup with stragglers")
 
     def _left(self) -> str:
         """Describe a removed node that has not exited, although it knows the address of a node that could tell it."""

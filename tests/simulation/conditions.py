@@ -96,7 +96,7 @@ class Conditions:
                 for each in self._membership.layout.groups
             },
             network.is_worse_than(ROUND_TRIP_S_MAX),
-            frozenset(self._watch.in_transit),
+            self._watch.placement.in_transit.slots,
             {node: node.sync_s for node in self._nodes if node.sync_s},
         )
         if not self._history:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from holdfast_common.protocol.levels import SERVING_LEVEL
 from tests.simulation.change_plans import draw_changing_plan
 from tests.simulation.disk_plans import with_slow_disks
+from tests.simulation.group_plans import with_group_changes, with_residents
 from tests.simulation.holds import with_limited_renewals
 from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import with_keys
@@ -64,11 +65,11 @@ def _locks(seed: int) -> Plan:
 
 
 def _releases(seed: int) -> Plan:
-    # These plans change no groups, because a long lease that is left behind would pin its slot.
     return _sometimes(
         with_long_holders(_small(seed, recipes=0.0)),
         overlooked_losses=(with_overlooked_losses, 0.4),
         stalled_programs=(with_stalled_programs, 0.4),
+        group_changes=(with_group_changes, 0.75),
     )
 
 
@@ -95,8 +96,16 @@ def _zones(seed: int) -> Plan:
 def _changes(seed: int) -> Plan:
     plan = with_hangs(draw_changing_plan(seed, has_recipes=_is_drawn(seed, "recipes", 0.5)))
     plan = _sometimes(plan, moves=(with_moves, 0.3), restore=(with_restore, 0.1), keys=(with_keys, 0.4))
+    if any(change.what == "set_groups" for change in plan.changes):
+        plan = _sometimes(plan, residents=(with_residents, 0.5))
     plan = _sometimes(plan, disks=SLOW_DISKS, distance=(with_distance, 0.2), pools=(with_pools, 0.25))
     return with_tenants(plan) if plan.pools else _sometimes(plan, tenants=(with_tenants, 0.3))
+
+
+def _groups(seed: int) -> Plan:
+    plan = with_group_changes(_sometimes(_small(seed), keys=(with_keys, 0.4)))
+    plan = _sometimes(plan, restore=(with_restore, 0.2), distance=(with_distance, 0.1), pools=(with_pools, 0.1))
+    return with_tenants(plan) if plan.pools else _sometimes(plan, tenants=(with_tenants, 0.15))
 
 
 def _restores(seed: int) -> Plan:
@@ -124,14 +133,15 @@ def _spaced(seed: int) -> Plan:
 
 
 KINDS = {
-    "locks": Kind(_locks, 20, 0.7),
+    "locks": Kind(_locks, 16, 0.7),
     "releases": Kind(_releases, 6, 1.6),
-    "recipes": Kind(_recipes, 12, 1.0),
+    "recipes": Kind(_recipes, 10, 1.0),
     "keys": Kind(_keys, 7, 1.1),
     "quotas": Kind(_quotas, 4, 1.1),
     "pools": Kind(_pools, 5, 1.3),
     "zones": Kind(_zones, 7, 0.9),
-    "changes": Kind(_changes, 14, 1.8),
+    "changes": Kind(_changes, 12, 1.8),
+    "groups": Kind(_groups, 8, 2.0),
     "restores": Kind(_restores, 4, 1.7),
     "outages": Kind(_outages, 4, 5.5),
     "foundings": Kind(_foundings, 2, 0.4),

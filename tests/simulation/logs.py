@@ -32,6 +32,7 @@ from holdfast_common.protocol.frames import (
     decode_raw_list,
 )
 from holdfast_common.protocol.levels import SERVING_LEVEL
+from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import Refusal
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
@@ -338,7 +339,7 @@ class Logs:
         names = {event.name for event in result.events} | {each.name for each in operations}
         steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
         if (slots := self.pools.slots_of(group)) is not None:
-            slots.check(group, machine, rows, names, has_step=any(each.kind == Kind.MOVE for each in operations))
+            slots.check(group, machine, rows, names, operations)
         self._costs[group].check(machine, index, operations, counters)
         self._entries[group].check(machine, index, operations, result.events)
         for event in result.events:
@@ -508,6 +509,8 @@ class Logs:
             state = states[0]
             if isinstance(state, LockMachine):
                 self._costs[group].check_memory(state)
+                if (slots := self.pools.slots_of(group)) is not None:
+                    slots.check_rows(group, state, range(SLOTS))
                 for table in state._lock_table.locks_by_slot:
                     for lock in table.get(TENANT, {}).values():
                         self._no_ghost(lock)

@@ -102,10 +102,10 @@ class Occupant:
                     release.set()
 
     def _open_slots(self) -> list[int]:
-        """Return the slots outside drained groups. A drain finishes only if the holders leave those."""
+        """Return the slots in which to hold locks. Unless slots split, a drain needs the holders to leave."""
         pool = self._occupancy.pool
-        drained, owners = self._logs.membership.layout.pools[pool].drained_groups, self._logs.pools.slots[pool].owners
-        return [slot for slot in USED_SLOTS if owners[slot] not in drained]
+        drained, slots = self._logs.membership.layout.pools[pool].drained_groups, self._logs.pools.slots[pool]
+        return [slot for slot in USED_SLOTS if slots.splits or slots.placement.owners[slot] not in drained]
 
     async def _keep(self, client: holdfast.Client, holder: int) -> None:
         await self._repeat(partial(self._hold, client, holder))

@@ -29,6 +29,8 @@ class Operator:
         self._front = Http(key)
         self.upgrades = upgrades
         """Whether an upgrade is still to be completed."""
+        self.raised_groups: range | None = None
+        """The groups after which an upgrade is interrupted, or None if it is not."""
         self.refusal = ""
         """The last error that a request got."""
 
@@ -37,6 +39,9 @@ class Operator:
         process.spawn(self._break(process), "breaking")
         if self.upgrades:
             process.spawn(self._upgrade(), "upgrade")
+
+    def may_raise(self, group: int) -> bool:
+        return self.raised_groups is None or group in self.raised_groups
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         assert self.machine.process is not None

@@ -179,7 +179,7 @@ class Bulkheads:
         self._began = 0.0
         self._healthy = self._names(lambda group: group not in outage.groups)
         self._doomed = self._names(lambda group: group in outage.groups)
-        self._is_hit = outage.group in watch.owners
+        self._is_hit = outage.group in watch.placement.owners
         """Whether the tenant has names in a dead group. It has none in the meta group or in another pool."""
         self._machines: list[ClientMachine] = []
         self._held: dict[str, str] = {}

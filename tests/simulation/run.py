@@ -27,6 +27,7 @@ from holdfast_common.servers.connections import Acceptor
 from holdfast_common.servers.formation import FormationFile
 from holdfast_router.dispatch.group import GroupDispatch
 from holdfast_router.dispatch.records import Outcome, PendingBatch
+from holdfast_router.meta.shape import Shape
 from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation, pack_slots
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
@@ -66,7 +67,7 @@ from tests.simulation.strays import MisledRouter, Stray
 from tests.simulation.tables import NarrowTables
 from tests.simulation.tenants import Tenants
 from tests.simulation.tunnels import TunnelMachine
-from tests.simulation.upgrades import ending_old_claims, serving_below_newest
+from tests.simulation.upgrades import ending_old_claims, interrupted_upgrades, serving_below_newest
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
 from tests.simulation.workload import Applier, Begin
@@ -331,6 +332,9 @@ class Run:
         if self.plan.changes:
             patches.enter_context(mock.patch("holdfast_shard.node.cluster.old_copies.EXCHANGE_S", 0.5))
             patches.enter_context(mock.patch("holdfast_shard.node.control.moves.RETRY_SLOT_S", 0.3))
+            patches.enter_context(interrupted_upgrades(self.operator.may_raise))
+        if not self.plan.may_split:
+            patches.enter_context(mock.patch.object(Shape, "begins_splitting", return_value=False))
         if self.plan.upgrades:
             patches.enter_context(serving_below_newest())
         if self.plan.narrow:
@@ -433,7 +437,7 @@ class Run:
         if self.plan.restores:
             world.run(max(world.now, self.plan.faults_end + RECOVERED_S))
             disaster = Disaster(self.logs, self.nodes, self.routers, key, drawn_circumstances(world, self.plan))
-            disaster.check()
+            disaster.check(changes.before_backup)
             self.tenants.restart(disaster.logs)
             self.tenants.check()
         for failed in world.unretrieved():

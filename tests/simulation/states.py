@@ -92,6 +92,7 @@ STATES = (
     "resumable hold",
     "session kept by Attach",
     "session sealed",
+    "wait repeated after its round",
     "lease outlived its leader",
 )
 """The states that the runs with ordinary locks must reach, in addition to every kind of fault."""
@@ -164,9 +165,35 @@ CHANGE_STATES = (
     "sole voter got a partner",
     "two disks of a changing cluster replaced",
     "voters of the meta group changed",
+    "whole slots moved",
+    "whole slots moved at the level of splits",
     "window moved",
 )
 """The states that the runs with changes of the cluster must reach."""
+
+SPLIT_STATES = (
+    "drain settled at one slot",
+    "name stayed behind",
+    "slot moved on without its straggler",
+    "slot returned to its straggler",
+    "straggler followed",
+    "upgrade interrupted",
+    "whole slots moved",
+)
+"""The states that the runs with changes of groups must reach, also with long leases."""
+
+GROUP_STATES = (
+    *SPLIT_STATES,
+    *(f"{kind} watch followed a move" for kind in ("name", "prefix", "tag")),
+    *(f"straggler watched by its {kind}" for kind in ("name", "prefix", "tag")),
+    "backup with stragglers",
+    "claimed under a tag whose slot has moved",
+    "straggler claimed",
+    "straggler listed by a prefix",
+    "straggler listed by its tag",
+    "straggler stayed while another followed",
+    "watches checked after the faults",
+)
 
 KEY_STATES = (
     "foreign name left alone",
@@ -248,12 +275,13 @@ def _counters(states: Iterable[str], faults: Iterable[str] = ()) -> list[str]:
 
 EXPECTED = {
     "locks": _counters(STATES, (*FAULT_KINDS, "flaky", "move_node", "slow_disks")),
-    "releases": _counters(RELEASE_STATES),
+    "releases": _counters((*RELEASE_STATES, *SPLIT_STATES)),
     "recipes": _counters(RECIPE_STATES),
     "keys": _counters(KEY_STATES),
     "quotas": _counters(QUOTA_STATES),
     "pools": _counters(POOL_STATES),
     "changes": _counters(CHANGE_STATES, CHANGE_FAULTS),
+    "groups": _counters(GROUP_STATES),
     "restores": _counters(RESTORE_STATES),
     "outages": _counters(OUTAGE_STATES),
     "foundings": _counters(FOUNDING_STATES),

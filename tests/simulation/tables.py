@@ -21,6 +21,8 @@ from tests.simulation.watch import TENANT
 
 UNUSED_EVERY = 64
 """The interval of the unused slots that are spread as well, so that a change still takes more than one move."""
+BACKED_UP = ("restore: early of cut-off", "restore: early of connected", "restored/0", "restored/1", "restored/2")
+"""The names that are held or offered during the backup of ``restores.py``."""
 
 
 @cache
@@ -40,6 +42,8 @@ class NarrowTables:
     def __init__(self, plan: Plan) -> None:
         steps = [step for client in plan.clients for worker in client.workers for step in worker]
         names = {name for step in steps for name in (step.name, f"{step.name} of all agents", *step.names)}
+        if plan.restores:
+            names.update(BACKED_UP)
         self._spread = {slot_of(TENANT, name) for name in names}.union(range(0, SLOTS, UNUSED_EVERY))
 
     def table(self, groups: int) -> list[int]:

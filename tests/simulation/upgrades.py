@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from unittest import mock
@@ -13,8 +13,10 @@ import msgspec
 
 from holdfast_common.protocol import changes
 from holdfast_common.protocol.admin.cluster import SetCluster
+from holdfast_common.protocol.errors import Unavailable
 from holdfast_common.protocol.levels import NEWEST
 from holdfast_router.admin import cluster
+from holdfast_router.meta.upgrade import Upgrade
 from tests.simulation.change_plans import BLOWS
 from tests.simulation.plan import Ambush, Plan
 
@@ -42,6 +44,20 @@ def serving_below_newest() -> Iterator[None]:
         for name, module in list(sys.modules.items()):
             if name.startswith(("holdfast", "tests.simulation")) and "SERVING_LEVEL" in vars(module):
                 patches.enter_context(mock.patch.object(module, "SERVING_LEVEL", NEWEST - 1))
+        yield
+
+
+@contextmanager
+def interrupted_upgrades(may_raise: Callable[[int], bool]) -> Iterator[None]:
+    """Make an upgrade fail at each group that it may not raise yet."""
+    raise_level = Upgrade._raise_level
+
+    async def raise_or_fail(upgrade: Upgrade, group: int) -> None:
+        if not may_raise(group):
+            raise Unavailable(f"the upgrade is interrupted before group {group}")
+        await raise_level(upgrade, group)
+
+    with mock.patch.object(Upgrade, "_raise_level", raise_or_fail):
         yield
 
 

@@ -16,8 +16,8 @@ from math import inf
 
 import holdfast
 from holdfast._client.recipes.claims import BACKOFF_MS_MAX
-from holdfast_common.protocol.names import slot_of
-from tests.simulation.plan import ORDERS, Plan, Step
+from holdfast_common.protocol.names import has_tag, slot_of
+from tests.simulation.plan import Plan, Step
 from tests.simulation.recipes.program import LOOK_S, SOON_S, Program, Recipe
 from tests.simulation.watch import TENANT, Ask, Watch
 from tests.simulation.workload import TROUBLE
@@ -107,8 +107,8 @@ class Claims(Recipe):
         return sum(program.is_running for program in self._standing)
 
     async def _claim(self, program: Program, step: Step) -> None:
-        client, called = program.client, self.world.now
-        names, prefix = (step.names, None) if step.names else (None, ORDERS)
+        client, called, exports = program.client, self.world.now, self.watch.placement.exports
+        names, prefix = (step.names, None) if step.names else (None, self.plan.orders)
         settled = self._settled_exports(client, step.names)
         try:
             if step.wait == 0:
@@ -121,13 +121,13 @@ class Claims(Recipe):
                 await self.under(program, claim, partial(self._work, program, step, claim, called))
         except holdfast.InvalidArgument as error:
             # A claim that does not follow the slot table is refused once one of its names has moved.
-            crossed_move = any(self.watch.exports[slot_of(TENANT, name)] > settled[name] for name in step.names)
+            crossed_move = any(exports[slot_of(TENANT, name)] > settled[name] for name in step.names)
             if not (self.plan.old_claims and crossed_move and WRONG_GROUP in str(error)):
                 raise
             self.reached("old claim crossed a move")
         except holdfast.Rejected as error:
             # The group's cancellation of an old claim can reach the client before the new slot table does.
-            if not (self.plan.old_claims and self.watch.exports and "has replaced it in the queue" in str(error)):
+            if not (self.plan.old_claims and exports and "has replaced it in the queue" in str(error)):
                 raise
             await self._claim(program, step)
         finally:
@@ -135,12 +135,12 @@ class Claims(Recipe):
 
     def _settled_exports(self, client: holdfast.Client, names: Iterable[str]) -> Counter[str]:
         """Count the exports of each name's slot. The count is 0 unless the client knows which group has the slot."""
-        core, watch = client._transport.core, self.watch
+        core, placement = client._transport.core, self.watch.placement
         settled: Counter[str] = Counter()
         for name in names if core.ready else ():
             slot = slot_of(TENANT, name)
-            if slot not in watch.in_transit and core.group_of(name).number == watch.owners[slot]:
-                settled[name] = watch.exports[slot]
+            if slot not in placement.in_transit.slots and core.group_of(name).number == placement.owners[slot]:
+                settled[name] = placement.exports[slot]
         return settled
 
     async def _work(self, program: Program, step: Step, claim: holdfast.Claim, called: float, ask: Ask) -> None:
@@ -149,10 +149,14 @@ class Claims(Recipe):
         name, token, began = ask.lock.name, ask.lock.token, self.world.now
         order = self._orders[name]
         self.reached("claimed from a list" if step.names else "claimed by a prefix")
+        if self.watch.is_straggler(name):
+            self.reached("straggler claimed")
+        if not step.names and has_tag(name) and self.watch.placement.exports[slot_of(TENANT, name)]:
+            self.reached("claimed under a tag whose slot has moved")
         if not (name in step.names if step.names else order.may_be_claimed(token)):
             self.watch.violate("only open work is claimed", f"{program.who} got {name}: {order}")
         await program.stay(step)
-        if not step.number or not name.startswith(ORDERS):
+        if not step.number or not name.startswith(self.plan.orders):
             return
         if step.number == 3 and step.flag:
             await self.offer(program, replace(step, names=(name,)))
@@ -198,6 +202,6 @@ class Claims(Recipe):
             await asyncio.sleep(10 * LOOK_S)
 
     async def _feed(self, program: Program) -> None:
-        before, name = self._waiting, f"{ORDERS}{self.another(program).who}"
+        before, name = self._waiting, f"{self.plan.orders}{self.another(program).who}"
         await self.offer(program, replace(_FINISH, names=(name,)))
         await self.expect(lambda: self._waiting < before, "no worker waits beside free work", f"nobody has {name}")

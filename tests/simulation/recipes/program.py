@@ -84,11 +84,12 @@ class Recipe:
     def reached(self, state: str) -> None:
         self.world.count(f"state: {state}")
 
-    async def expect(self, condition: Callable[[], object], rule: str, text: str) -> None:
+    async def expect(self, condition: Callable[[], object], rule: str, text: str | Callable[[], str]) -> None:
         deadline = self.world.now + SOON_S
         while not condition():
             if self.world.now > deadline:
-                self.world.violate(NoProgress(rule, f"after {SOON_S:g} s without faults {text}"))
+                why = text() if callable(text) else text
+                self.world.violate(NoProgress(rule, f"after {SOON_S:g} s without faults {why}"))
             await asyncio.sleep(LOOK_S)
 
     async def under(

@@ -18,13 +18,14 @@ from tests.simulation.recipes.lock_sets import LockSets
 from tests.simulation.recipes.once import Jobs
 from tests.simulation.recipes.program import Program, Recipe
 from tests.simulation.recipes.trees import Trees
+from tests.simulation.recipes.watches import Watches
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import Watch
 from tests.simulation.workload import TROUBLE, Applier, SdkWorker, Worker
 
 RECIPES: dict[str, type[Recipe]] = {
     "claims": Claims, "lock_all": LockSets, "election": Elections, "tree": Trees, "gate": Gates, "once": Jobs,
-    "usage": Billing,
+    "usage": Billing, "watches": Watches,
 }  # fmt: skip
 AGAIN_S = 0.2
 
