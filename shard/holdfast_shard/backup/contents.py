@@ -1,8 +1,9 @@
 """Finds the marks and Redis keys of each slot in a backup, whichever snapshot they are in.
 
-The snapshots of a running cluster contain each slot of each pool exactly once. Those from data directories or an
-earlier backup are from different times, so a slot that has moved may be in several of them, only in an export, or in
-none. Memory does not grow with the number of rows, except for the one slot whose versions are being merged.
+A slot's names are in its owner and in the groups with its stragglers. The snapshots of a running cluster contain each
+name of each pool exactly once. Those from data directories or an earlier backup are from different times, so a name
+that has moved may be in several of them, only in an export, or in none. Memory does not grow with the number of rows,
+except for the one slot whose versions are being merged.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast_common.protocol.frames import decoder
 from holdfast_common.protocol.levels import CLIENTS_PER_SECOND_BITS, STAMP_CLOCK_LEVEL, TOKENS_PER_SECOND_BITS
@@ -22,6 +23,7 @@ from holdfast_shard.machine.snapshots.format import (
     HISTORY,
     LOCKS,
     MOVES,
+    STRAGGLERS,
     GlobalsRow,
     HoldRow,
     LockRow,
@@ -29,22 +31,45 @@ from holdfast_shard.machine.snapshots.format import (
     TenantRow,
 )
 from holdfast_shard.machine.snapshots.writer import CHUNK_ROWS
+from holdfast_shard.machine.table.ownership import Stragglers, key_of
 from holdfast_shard.machine.table.rows import OFFER, WINDOW
 
 from ..machine import META_GROUP, MetaMachine
-from ..machine.move_records import MovedJob, MovedKey, MovedMark, MovedTimedJob, MoveState, decode_import
+from ..machine.move_records import (
+    ImportNames,
+    ImportSlots,
+    MovedJob,
+    MovedKey,
+    MovedMark,
+    MovedTimedJob,
+    MoveState,
+    decode_import,
+)
 from ..machine.records import LAPSED
 from .decoding import decode_chunk, decode_locks, decoding, read_globals
 from .file import Backup, Part
 from .keys import live_keys, recency, revoked_hold
 
 _decode_moves: Final = decoder(MoveState)
+_decode_stragglers: Final = decoder(Stragglers)
+
+
+class _Names(NamedTuple):
+    """Some of the names in one slot."""
+
+    is_owner: bool
+    keys: frozenset[int]
+    """The stragglers. An owner has all names but these, and any other source has only these."""
+
+    def has(self, key: int) -> bool:
+        return (key in self.keys) != self.is_owner
 
 
 class SnapshotIndex:
     """The facts about one snapshot of a shard group, and the positions of its chunks in the backup."""
 
     def __init__(self, backup: Backup, part: Part) -> None:
+        self._backup = backup
         self.part = part
         globals_row = read_globals(backup, part)
         self.head, self.clock = globals_row.head, globals_row.clock
@@ -56,6 +81,8 @@ class SnapshotIndex:
         """The offsets of the chunks with the rows of each slot."""
         self.history_offsets: dict[int, int] = {}
         """The offset of the chunk with each tenant's history."""
+        self.straggler_offsets: dict[int, int] = {}
+        """The offset of the chunk with each slot's stragglers."""
         self.moves = MoveState()
         for offset, chunk in backup.located_chunks(part):
             kind, number, rows = decode_chunk(chunk)
@@ -63,12 +90,22 @@ class SnapshotIndex:
                 self.lock_offsets.setdefault(number, []).append(offset)
             elif kind == HISTORY:
                 self.history_offsets[number] = offset
+            elif kind == STRAGGLERS:
+                self.straggler_offsets[number] = offset
             elif kind == MOVES:
                 self.moves = _decode_moves(rows)
 
     def provided_slots(self, slots: Iterable[int]) -> list[int]:
         """Return those of the slots for which the backup contains this snapshot."""
-        return sorted(set(slots).intersection(self.part.slots) if self.part.slots else slots)
+        return sorted(set(slots).intersection(self.part.slots) if self.part.slots else set(slots))
+
+    def names_in(self, slot: int) -> _Names:
+        offset = self.straggler_offsets.get(slot)
+        if offset is None:
+            return _Names(bool(self.head.owned[slot]), frozenset())
+        with decoding(self._backup, self.part.group):
+            stragglers = _decode_stragglers(decode_chunk(self._backup.chunk_at(offset))[2])
+            return _Names(bool(self.head.owned[slot]), frozenset(stragglers))
 
 
 def _highest_stamp(globals_row: GlobalsRow) -> int:
@@ -84,12 +121,28 @@ def _highest_stamp(globals_row: GlobalsRow) -> int:
 
 @dataclass(eq=False, slots=True)
 class _SlotSource:
-    """The slots that a snapshot owns, or those in its last export."""
+    """The names that a snapshot serves, or those in its last export."""
 
     snapshot: SnapshotIndex
     last_orders: Counter[int]
     """The highest position of an offer of each tenant."""
-    exported: list[MovedMark | MovedKey] | None = None
+    export: ImportSlots | None = None
+    exported: Sequence[MovedMark | MovedKey] = ()
+    """The rows of the export of which no snapshot has a later version."""
+
+    @property
+    def move(self) -> int:
+        """The last move whose effect the source shows."""
+        return self.snapshot.moves.last.move if self.export is None else self.export.move
+
+    def names_in(self, slot: int) -> _Names:
+        if self.export is None:
+            return self.snapshot.names_in(slot)
+        if not isinstance(self.export, ImportNames):
+            return _Names(True, frozenset())
+        if slot in self.export.followers:
+            return _Names(False, frozenset(self.export.followers[slot]))
+        return _Names(True, frozenset(self.export.left_behind.get(slot, ())))
 
 
 class BackupIndex:
@@ -152,36 +205,77 @@ class BackupContents:
     def _add_snapshot(self, snapshot: SnapshotIndex) -> None:
         self.snapshots[snapshot.part] = snapshot
         source = _SlotSource(snapshot, Counter({number: row.last_order for number, row in snapshot.tenants.items()}))
-        for slot in snapshot.provided_slots(compress(range(SLOTS), snapshot.head.owned)):
+        for slot in snapshot.provided_slots(
+            [*compress(range(SLOTS), snapshot.head.owned), *snapshot.straggler_offsets]
+        ):
             self._sources[slot].append(source)
 
     def _add_export(self, snapshot: SnapshotIndex) -> None:
-        """Use the rows that a group last sent away in a move as a source for the slots that have not arrived."""
+        """Use the rows that a group last sent away in a move as a source for the names that have not arrived."""
         if not snapshot.moves.exported:
             return
         export = decode_import(snapshot.moves.exported)
-        rows = [row for row in export.rows if isinstance(row, MovedMark | MovedKey)]
-        source = _SlotSource(snapshot, Counter(dict.fromkeys((row.tenant for row in rows), len(rows))), rows)
-        for slot in snapshot.provided_slots(export.slots):
-            if not self.has_arrived(slot, export.move):
+        later = {slot: self._names_after(slot, export.move) for slot in snapshot.provided_slots(export.slots)}
+        rows = [
+            row
+            for row in export.rows
+            if isinstance(row, MovedMark | MovedKey) and row.slot in later
+            if not any(names.has(key_of(row.tenant, row.name)) for names in later[row.slot])
+        ]
+        last_orders = Counter(dict.fromkeys((row.tenant for row in rows), len(rows)))
+        source, slots_with_rows = _SlotSource(snapshot, last_orders, export, rows), {row.slot for row in rows}
+        for slot in later:
+            if slot in slots_with_rows or not self._has_arrived(slot, export.move):
                 self._sources[slot].append(source)
 
-    def has_arrived(self, slot: int, move: int) -> bool:
-        """Return whether a snapshot owns the slot after this move. Its marks are then newer than those of the export,
-        which a group keeps until its next one."""
-        return any(each.exported is None and each.snapshot.moves.last.move >= move for each in self._sources[slot])
+    def _names_after(self, slot: int, move: int) -> list[_Names]:
+        """Return the slot's names in the snapshots from after this move. Their marks are newer than those of the
+        export, which a group keeps until its next one."""
+        return [each.names_in(slot) for each in self._sources[slot] if each.export is None and each.move >= move]
+
+    def _has_arrived(self, slot: int, move: int) -> bool:
+        return any(names.is_owner for names in self._names_after(slot, move))
 
     @property
     def missing_slots(self) -> list[int]:
-        """The slots that are neither in a snapshot nor in an export that the slot table does not show yet."""
+        """The slots of which some names are neither in a snapshot nor in an export that is still in transit."""
+        return [slot for slot in range(SLOTS) if not self._is_complete(slot)]
 
-        def is_current(source: _SlotSource, slot: int) -> bool:
-            return source.exported is None or source.snapshot.part.group == self.owners[slot]
+    def _is_complete(self, slot: int) -> bool:
+        """Return whether the backup has an owner of the slot, and every straggler that the owner redirects."""
+        sources = {source: source.names_in(slot) for source in self._sources[slot]}
+        owners = [source for source, names in sources.items() if names.is_owner and self._is_current(source, slot)]
+        if not owners:
+            return False
+        redirected = frozenset.intersection(*(sources[owner].keys for owner in owners))
+        last_move = max(owner.move for owner in owners)
+        # The stragglers of an earlier export have reached the slot, and have stayed behind again.
+        found = (
+            names.keys
+            for source, names in sources.items()
+            if not names.is_owner and (source.export is None or source.move > last_move)
+        )
+        return not redirected.difference(*found)
 
-        return [slot for slot in range(SLOTS) if not any(is_current(each, slot) for each in self._sources[slot])]
+    def _is_current(self, source: _SlotSource, slot: int) -> bool:
+        """Return whether the source is a snapshot, or an export that neither the slot table nor a target shows yet."""
+        if source.export is None:
+            return True
+        return source.snapshot.part.group == self.owners[slot] and not self._has_arrived(slot, source.move)
+
+    @property
+    def has_each_name_once(self) -> bool:
+        """Whether exactly one snapshot owns each slot, and exactly one has each straggler that the owner redirects."""
+        for slot, sources in enumerate(self._sources):
+            parts = [source.names_in(slot) for source in sources if source.export is None]
+            owners = [names for names in parts if names.is_owner]
+            kept = [key for names in parts if not names.is_owner for key in names.keys]
+            if len(owners) != 1 or sorted(kept) != sorted(owners[0].keys):
+                return False
+        return True
 
     def parts_with(self, slot: int) -> list[Part]:
-        """Return the descriptions of the snapshots that contain this slot."""
+        """Return the descriptions of the snapshots that contain names of this slot."""
         return list(dict.fromkeys(source.snapshot.part for source in self._sources[slot]))
 
     def snapshot_of(self, group: int) -> SnapshotIndex | None:
@@ -215,7 +309,7 @@ class GroupMarks:
         """The highest position of an offer of each tenant."""
         self._order_offsets: dict[_SlotSource, Counter[int]] = {}
         sources = dict.fromkeys(source for each in slots.values() for source in each)
-        for source in sorted(sources, key=lambda each: (each.snapshot is not own_snapshot, each.exported is not None)):
+        for source in sorted(sources, key=lambda each: (each.snapshot is not own_snapshot, each.export is not None)):
             self._order_offsets[source] = self.last_orders
             self.last_orders = self.last_orders + source.last_orders
 
@@ -229,7 +323,7 @@ class GroupMarks:
     def _read_rows(self, source: _SlotSource, slot: int) -> Iterator[list[LockRow]]:
         """Yield a slot's marks and Redis keys from one source, converted to this group's clock and offer order."""
         order_offsets = self._order_offsets[source]
-        if source.exported is not None:
+        if source.export is not None:
             yield from _merge_rows([self._rows_from_export(source.exported, slot, order_offsets)])
             return
         clock_offset_ms = self.clock - source.snapshot.clock
@@ -249,7 +343,7 @@ class GroupMarks:
         return [revoked_hold(key, self.clock) for key in live_keys(row, slot, source.snapshot.clock)]
 
     def _rows_from_export(
-        self, moved: list[MovedMark | MovedKey], slot: int, order_offsets: Counter[int]
+        self, moved: Sequence[MovedMark | MovedKey], slot: int, order_offsets: Counter[int]
     ) -> list[LockRow]:
         """Convert the marks and Redis keys that a move was carrying for this slot into snapshot rows."""
         rows = []

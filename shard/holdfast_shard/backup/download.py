@@ -19,11 +19,11 @@ from holdfast_common.protocol.admin.backup import (
     SnapshotPiece,
 )
 from holdfast_common.protocol.errors import NotLeader, OutcomeUnknown, Overloaded, Unavailable
-from holdfast_common.protocol.limits import SLOTS
 
 from ..machine import META_GROUP
 from ..raft.snapshots import SnapshotDamaged, read_chunks
-from .decoding import read_globals, read_meta
+from .contents import BackupIndex
+from .decoding import read_meta
 from .file import Backup, BackupWriter, Part
 
 RETRY_FOR_S: Final = 30.0
@@ -131,14 +131,11 @@ def _hold_moves(router: BackupRouter) -> list[int]:
 
 
 def has_each_slot_once(writer: BackupWriter) -> bool:
-    """Read back the file written so far, and return whether exactly one snapshot owns each slot of each pool."""
+    """Read back the file written so far, and return whether each name of each pool is in exactly one snapshot."""
     with Backup(writer.seal()) as backup:
-        for pool in read_meta(backup).layout.pools:
-            parts = [backup.parts[group] for group in pool.groups if group in backup.parts]
-            owned = [bytes(SLOTS), *(read_globals(backup, part).head.owned for part in parts)]
-            if pool.is_founded and any(sum(owners) != 1 for owners in zip(*owned, strict=True)):
-                return False
-    return True
+        meta = read_meta(backup)
+        pools = BackupIndex(backup, meta).pools
+        return all(pools[pool.number].has_each_name_once for pool in meta.layout.pools if pool.is_founded)
 
 
 def _add_group(router: BackupRouter, group: int, writer: BackupWriter) -> None:

@@ -2,8 +2,8 @@
 
 Marks, Redis keys, history and usage totals are kept. Everything that belongs to a client is dropped: holds, waiters,
 lock delays, sessions, responses, request ids, descriptions of processes, and the backlog of work on them. So are
-pauses, exports and the numbers of moves. The rows are read twice, one chunk at a time, so memory grows only with the
-number of keys without a TTL.
+pauses, exports and the numbers of moves. Stragglers join their slots. The rows are read twice, one chunk at a time, so
+memory grows only with the number of keys without a TTL.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class Summary(msgspec.Struct, frozen=True):
     """The longest TTL of a session or remaining time of another lease, plus its lock delay. It is at least the time for
     which the cluster was still closed after a restore. Redis keys without a TTL do not count."""
     slots_missing: int
-    """The number of slots of all pools that are in no snapshot and in no unfinished export."""
+    """The number of slots of all pools of which some names are in no snapshot and in no unfinished export."""
 
 
 def summarize(backup: Backup) -> Summary:

@@ -170,8 +170,10 @@ class ImportNames(ImportSlots, frozen=True, tag="import_names"):
     """The export that :class:`ExportNames` builds. Each of its slots is in ``left_behind`` or in ``followers``."""
 
     source: Number = 0
+    target: Number = 0
     left_behind: dict[Slot, dict[Number, Group]] = {}
-    """The slots that change their owner, each with the keys that do not come along and the groups that have them."""
+    """The slots that change their owner, each with the keys that do not come along and the groups that have them.
+    They include the target's own stragglers, so that a backup can tell which names the export lacks."""
     followers: dict[Slot, list[Number]] = {}
     """The target's own slots, each with the keys of the stragglers that arrive."""
 

@@ -10,6 +10,7 @@ from msgspec import convert
 from holdfast_common.protocol.admin.backup import AUDIT_ACTION
 from holdfast_common.protocol.changes import Note
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, Status, encode
+from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.recipes import JobPage
 from holdfast_common.protocol.redis_keys import FOREVER
@@ -108,7 +109,8 @@ def test_marks_reach_the_owner_in_the_table_at_whichever_step_each_group_stopped
     assert new.summary.slots_missing == is_stale, "the target may have served the slot since the export"
     assert (new.meta.move, new.meta.last_move) == (None, 0)
     assert all(
-        (each.machine.move_status(), each.machine.exported) == (MoveStatus(), b"") for each in new.groups.values()
+        (each.machine.move_status(), each.machine.exported) == (MoveStatus(level=NEWEST), b"")
+        for each in new.groups.values()
     )
     assert new.groups[owner].client().acquire(name).status == Status.OK
 

@@ -100,13 +100,12 @@ class SplittingMoves:
         for slot, keys in staying.items():
             known = self._ownership.stragglers.get(slot, {})
             if self._ownership.owned[slot]:
-                # The target's own stragglers become ordinary names there. One redirect reaches each of the others.
-                elsewhere = {key: group for key, group in known.items() if group != step.target}
-                left_behind[slot] = dict(sorted((elsewhere | dict.fromkeys(keys, step.source)).items()))
+                # The entries of earlier moves are passed on, so that one redirect reaches each straggler.
+                left_behind[slot] = dict(sorted((known | dict.fromkeys(keys, step.source)).items()))
             else:
                 followers[slot] = sorted(known.keys() - keys)
         entry_bytes = {slot: len(encode({slot: left_behind.get(slot, followers.get(slot))})) for slot in staying}
-        empty = ImportNames(step.move, (), (), source=step.source)
+        empty = ImportNames(step.move, (), (), source=step.source, target=step.target)
         export = self._transfer.build_export(empty, staying, entry_bytes, obstacles)
         return replace(
             export,
@@ -120,7 +119,9 @@ class SplittingMoves:
         if not self._is_valid_import(step):
             return Status.INVALID
         for slot, stragglers in step.left_behind.items():
-            self._ownership.set_slot(slot, stragglers, is_owned=True)
+            # This group's own stragglers become ordinary names.
+            elsewhere = {key: group for key, group in stragglers.items() if group != step.target}
+            self._ownership.set_slot(slot, elsewhere, is_owned=True)
         for slot, keys in step.followers.items():
             arrived, known = set(keys), self._ownership.stragglers.get(slot, {})
             self._ownership.set_slot(slot, {key: known[key] for key in known if key not in arrived}, is_owned=True)
@@ -136,12 +137,12 @@ class SplittingMoves:
         def brings(slot: int, key: int) -> bool:
             if slot in followers:
                 return key in followers[slot]
-            return key not in step.left_behind[slot] and key not in known.get(slot, ())
+            return key not in step.left_behind[slot]
 
         return (
             sorted(step.slots) == sorted([*step.left_behind, *followers])
             and all(
-                not owned[slot] and stragglers.keys().isdisjoint(known.get(slot, ()))
+                not owned[slot] and all(stragglers.get(key) == step.target for key in known.get(slot, ()))
                 for slot, stragglers in step.left_behind.items()
             )
             and all(
