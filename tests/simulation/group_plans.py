@@ -15,6 +15,8 @@ from tests.simulation.tables import even_table
 from tests.simulation.watch import TENANT
 
 GROUPS = (1, 2, 3, 4)
+BETWEEN_CHANGES_S = (0.5, 2.0)
+"""The range of times between two changes. A new group gets its first slots after about a second."""
 RESIDENTS = "name-r"
 """The prefix of the untagged names that share a few slots. Other clients' names have the prefix "name-" too."""
 HOLDERS = 4
@@ -41,13 +43,14 @@ def names_in_slot(slot: int, form: str) -> tuple[str, ...]:
 def with_group_changes(plan: Plan) -> Plan:
     """Replace the plan's changes with changes of groups, and add the clients that make stragglers."""
     chance = random.Random(f"{plan.seed}/groups")
-    changes, at, groups = [], 1.2 + chance.random(), plan.groups
-    for _ in range(chance.randint(2, 5)):
+    changes, at, groups = [], 0.5 + chance.random(), plan.groups
+    for _ in range(chance.randint(3, 4)):
         groups = chance.choice([number for number in GROUPS if number != groups])
         changes.append(Change(round(at, 3), "set_groups", groups))
-        at += 0.2 + 1.3 * chance.random()
+        at += chance.uniform(*BETWEEN_CHANGES_S)
     ambushes = tuple(draw_ambush(chance, tuple(changes)) for _ in range(chance.randint(0, 3)))
     plan = replace(plan, changes=tuple(changes), ambushes=ambushes, narrow=True, level=NEWEST, upgrades=False)
+    plan = replace(plan, lasts_s=max(plan.lasts_s, at))
     return with_residents(_with_upgrade(plan, chance) if chance.random() < UPGRADED_SHARE else plan)
 
 

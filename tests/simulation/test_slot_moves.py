@@ -41,10 +41,12 @@ def _errors(counts: Counter[str]) -> list[str]:
     return [what for what in counts if what.startswith("outcome") or what == "state: loss reported"]
 
 
-def test_drain_waits_for_holders_and_recalls_an_agent_without_an_error() -> None:
+@pytest.mark.parametrize("whole_slots", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_drain_waits_for_holders_and_recalls_an_agent_without_an_error(whole_slots: bool) -> None:
     holder = _client(Step("hold", MOVING[0], ttl=1.0, hold=1.8, number=1), *_cycles(MOVING[0], 8))
     workers = (_client(*_cycles(MOVING[1])), _client(*_cycles(MOVING[1])), _client(*_cycles(MOVING[2]), agent=True))
-    assert _errors(_check(holder, *workers, reaches=("slot stayed, pinned", "delegated", "name moved"))) == []
+    reaches = ("slot stayed, pinned" if whole_slots else "name stayed behind", "delegated", "name moved")
+    assert _errors(_check(holder, *workers, whole_slots=whole_slots, reaches=reaches)) == []
 
 
 def test_gates_windows_and_offers_move_and_a_waiting_worker_follows() -> None:
