@@ -14,7 +14,7 @@ from holdfast.admin import Admin, connect
 from holdfast.errors import Conflict, HoldfastError
 from holdfast.fencing import TokenTooOld
 from holdfast_common.protocol.admin.cluster import ClusterInfo
-from holdfast_common.protocol.layout import meta_replicas
+from holdfast_common.protocol.layout import meta_replicas, slots_due_to_leave
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME, KeyRole
 
 from .cluster import NODES, ChaosCluster
@@ -27,8 +27,6 @@ CHANGE_S: Final = 600.0
 """The time within which a change must be complete, although other faults delay it."""
 POLL_S: Final = 0.25
 GROUPS: Final = (1, 2, 3, 4)
-PINNED_MAX: Final = 64
-"""The most slots that may be left to move. The slots of the clients' busiest names are almost always pinned."""
 POOLS_MAX: Final = 4
 GATES: Final = tuple(f"gate-{number}" for number in range(20))
 KILL_SHARE: Final = 0.5
@@ -46,10 +44,11 @@ async def _set_groups(scene: Scene, pool: str, count: int) -> None:
 
     def is_done(state: ClusterInfo) -> bool:
         groups = [group for group in state.groups if (group.pool or DEFAULT_POOL_NAME) == pool]
-        left = sum(max(group.slots - group.wanted_slots, 0) for group in groups)
-        return sum(group.wanted_slots > 0 for group in groups) == count and left <= PINNED_MAX
+        left = sum(slots_due_to_leave(group.slots, group.wanted_slots) for group in groups)
+        return sum(group.wanted_slots > 0 for group in groups) == count and not left
 
-    await _retried(scene.cluster, lambda admin: admin.set_cluster(groups=count, pool=pool))
+    # A router that a fault has stopped cannot report that it has no old client.
+    await _retried(scene.cluster, lambda admin: admin.set_cluster(groups=count, pool=pool, refuse_old_clients=True))
     await _until(scene, is_done)
 
 

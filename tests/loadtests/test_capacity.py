@@ -202,7 +202,7 @@ def test_published_predictions_are_those_of_the_present_model() -> None:
 )
 def test_pages_and_chart_give_the_same_advice_as_init(file: str) -> None:
     text = re.sub(r"[\s#*]+", " ", (ROOT / file).read_text())
-    assert re.search("two (groups )?for every machine that you will ever run", text)
+    assert re.search("two (groups )?for every machine", text)
 
 
 def test_first_layout_is_the_cluster_that_the_manual_founds() -> None:

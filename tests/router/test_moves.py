@@ -93,10 +93,9 @@ async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own, 
     async def use_every_name_with(groups):
         shown = await call("administer", SetCluster(groups=groups), node.operator_key)
         async with asyncio.timeout(120):
-            while not shown.settled:
+            while not shown.settled or any(group.slots != group.wanted_slots for group in shown.groups):
                 await asyncio.sleep(0.05)
                 shown = await call("administer", ShowCluster(), node.operator_key)
-        assert all(group.slots == group.wanted_slots for group in shown.groups)
         owners = zip(names, itertools.cycle(sessions))
         grants = [await call("acquire", Acquire(name=name, session=session)) for name, session in owners]
         for at, session in enumerate(sessions):

@@ -1312,7 +1312,7 @@ class ClusterNode(_message.Message):
     def __init__(self, node: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., state: _Optional[str] = ..., up: _Optional[bool] = ..., slow: _Optional[bool] = ..., replicas: _Optional[int] = ..., leads: _Optional[int] = ...) -> None: ...
 
 class ClusterGroup(_message.Message):
-    __slots__ = ("group", "leader", "voters", "learners", "slots", "wanted_slots", "pool", "pinned_slots")
+    __slots__ = ("group", "leader", "voters", "learners", "slots", "wanted_slots", "pool", "stragglers")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
@@ -1320,7 +1320,7 @@ class ClusterGroup(_message.Message):
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
     POOL_FIELD_NUMBER: _ClassVar[int]
-    PINNED_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    STRAGGLERS_FIELD_NUMBER: _ClassVar[int]
     group: int
     leader: int
     voters: _containers.RepeatedScalarFieldContainer[int]
@@ -1328,8 +1328,8 @@ class ClusterGroup(_message.Message):
     slots: int
     wanted_slots: int
     pool: str
-    pinned_slots: int
-    def __init__(self, group: _Optional[int] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., slots: _Optional[int] = ..., wanted_slots: _Optional[int] = ..., pool: _Optional[str] = ..., pinned_slots: _Optional[int] = ...) -> None: ...
+    stragglers: int
+    def __init__(self, group: _Optional[int] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., slots: _Optional[int] = ..., wanted_slots: _Optional[int] = ..., pool: _Optional[str] = ..., stragglers: _Optional[int] = ...) -> None: ...
 
 class Obstacle(_message.Message):
     __slots__ = ("group", "reason", "detail", "pool")
@@ -1352,10 +1352,8 @@ class JoinToken(_message.Message):
     def __init__(self, id: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class GetClusterRequest(_message.Message):
-    __slots__ = ("count_pinned",)
-    COUNT_PINNED_FIELD_NUMBER: _ClassVar[int]
-    count_pinned: bool
-    def __init__(self, count_pinned: _Optional[bool] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
     __slots__ = ("cluster",)
@@ -1364,7 +1362,7 @@ class GetClusterResponse(_message.Message):
     def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "pool", "new_tenant_pool")
+    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "pool", "new_tenant_pool", "refuse_old_clients")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
@@ -1372,6 +1370,7 @@ class UpdateClusterRequest(_message.Message):
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     POOL_FIELD_NUMBER: _ClassVar[int]
     NEW_TENANT_POOL_FIELD_NUMBER: _ClassVar[int]
+    REFUSE_OLD_CLIENTS_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     replicas: int
     leader_zone: str
@@ -1379,7 +1378,8 @@ class UpdateClusterRequest(_message.Message):
     pause_ms: int
     pool: str
     new_tenant_pool: str
-    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., pool: _Optional[str] = ..., new_tenant_pool: _Optional[str] = ...) -> None: ...
+    refuse_old_clients: bool
+    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., pool: _Optional[str] = ..., new_tenant_pool: _Optional[str] = ..., refuse_old_clients: _Optional[bool] = ...) -> None: ...
 
 class UpdateClusterResponse(_message.Message):
     __slots__ = ("cluster",)

@@ -202,6 +202,11 @@ def even_slots(groups: Sequence[int], slots: Mapping[int, int]) -> dict[int, int
     return {group: share + (rank < extra) for rank, group in enumerate(ranked)}
 
 
+def slots_due_to_leave(slots: int, wanted: int) -> int:
+    """Return how many slots a group must give up before it is settled. A drained group may keep its last one."""
+    return max(slots - max(wanted, 1), 0)
+
+
 def check_replica_count(replicas: int) -> None:
     """Raise :class:`InvalidArgument` unless a shard group may have this number of replicas."""
     if replicas not in REPLICA_COUNTS:
@@ -249,6 +254,8 @@ class ControllerView(Struct, frozen=True):
     """The number of slots of each group that has any."""
     moves: int = 0
     """The number of moves that the cluster has begun."""
+    stragglers: dict[int, int] = {}
+    """The number of stragglers in each shard group whose leader has reported."""
 
 
 decode_layout: Final = decoder(Layout)

@@ -34,8 +34,8 @@ init:
   # Add a Job that founds the cluster, but only before this time, such as "2030-01-31T18:00:00Z". Choose a time soon
   # after the installation, and never move it.
   before: ""
-  # The number of shard groups with which the Job founds the cluster, and of the replicas in each. Groups are hard to
-  # add later, so plan two for every machine that you will ever run (node.replicas).
+  # The number of shard groups with which the Job founds the cluster, and of the replicas in each. Plan two for every
+  # machine (node.replicas). `holdfast cluster set --groups` adds more later.
   groups: 6
   replicas: 3
 

@@ -8,6 +8,7 @@ from typing import Final
 from holdfast_cli.output import format_duration, pluralize, printable
 from holdfast_common.protocol.admin.cluster import ClusterInfo, SetCluster
 from holdfast_common.protocol.layout import even_slots
+from holdfast_common.protocol.levels import SPLIT_SLOTS_LEVEL
 from holdfast_common.protocol.machines import Machines
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
 from holdfast_common.protocol.zones import format_numbers
@@ -36,32 +37,18 @@ def describe_change(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
 
 
 def describe_moves(state: ClusterInfo, pool: str, count: int) -> Iterator[str]:
-    """Yield how many slots must move to spread a pool over ``count`` groups, and how many of them cannot move now."""
-    groups = groups_of(state, pool)
-    wanted = even_slots(range(count), {position: each.slots for position, each in enumerate(groups)})
-    surpluses = [(each, each.slots - wanted.get(position, 0)) for position, each in enumerate(groups)]
-    sources = [(group, surplus) for group, surplus in surpluses if surplus > 0]
-    if not sources:
+    """Yield how many slots must move to spread a pool over ``count`` groups, and what that means for clients."""
+    slots = {position: each.slots for position, each in enumerate(groups_of(state, pool))}
+    wanted = even_slots(range(count), slots)
+    total = sum(max(present - wanted.get(position, 0), 0) for position, present in slots.items())
+    if not total:
         return
-    total = sum(surplus for _, surplus in sources)
-    summary = f"{pluralize(total, 'slot')} must move"
-    if uncounted := [group.group for group, _ in sources if group.pinned_slots is None]:
-        yield f"{summary}. Pinned slots cannot be counted: group {uncounted[0]} has no leader that responds."
-        return
-    pinned = sum(group.pinned_slots or 0 for group, _ in sources)
-    blocked = sum(max(surplus - group.slots + (group.pinned_slots or 0), 0) for group, surplus in sources)
-    summary += f". {pluralize(pinned, 'slot')} {'is' if pinned == 1 else 'are'} pinned by held or awaited locks"
-    if not blocked:
-        yield f"{summary}, but enough others can move." if pinned else f"{summary}."
-        return
-    yield f"{summary}, so {f'only {total - blocked}' if blocked < total else 'none'} can move now."
-    yield (
-        f"The change stays unfinished until {blocked} pinned {'slot is' if blocked == 1 else 'slots are'} free, and "
-        "an election may never free its lock. That harms no caller and delays no other change."
-    )
-    if count > sum(each.slots > 0 for each in groups):
-        advice = "'holdfast pool create'" if state.pools else "'Pinned slots' in docs/operations/scaling.md"
-        yield f"To add capacity for new tenants without moving any slot, see {advice}."
+    summary = f"{pluralize(total, 'slot')} must move."
+    if state.level < SPLIT_SLOTS_LEVEL:
+        yield f"{summary} At level {state.level}, a held lock keeps its whole slot from moving: see 'holdfast upgrade'."
+    else:
+        yield f"{summary} Locks that are in use stay in their groups until they are free."
+        yield "SDKs and agents of 0.12.0 cannot connect after this change, even if you undo it."
 
 
 def describe_removal(nodes: Collection[int], state: ClusterInfo, *, cancel: bool) -> str:
@@ -105,7 +92,7 @@ def _describe_group_change(state: ClusterInfo, pool: str, groups: int, subject: 
     caveat = (
         f"\nThis adds {pluralize(added, 'group')}, which can later be drained but not deleted." if added > 0 else ""
     )
-    return f"{text} instead of {before}. A slot moves only while none of its locks is in use.{caveat}"
+    return f"{text} instead of {before}.{caveat}"
 
 
 def _describe_replica_change(state: ClusterInfo, replicas: int) -> str:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from holdfast_common.protocol.admin.cluster import ClusterInfo, GroupInfo, SetCluster, Waiting
+from holdfast_common.protocol.layout import slots_due_to_leave
 from holdfast_common.protocol.messages import META_GROUP
 from holdfast_common.protocol.tenants import DEFAULT_POOL_NAME
 
@@ -67,8 +68,9 @@ def settings_applied(change: SetCluster) -> Goal:
         if change.groups is None:
             return True
         groups = groups_of(state, pool)
-        has_slots = sum(each.slots > 0 for each in groups) == change.groups
-        return has_slots and all(each.slots == each.wanted_slots for each in groups)
+        has_slots = sum(each.slots > 0 and each.wanted_slots > 0 for each in groups) == change.groups
+        is_stuck = any(each.reason in _SLOT_REASONS and pool_of(each) == pool for each in state.waiting)
+        return has_slots and not is_stuck and not count_slots_left(groups)
 
     def moves_slots(name: str) -> bool:
         return change.groups is not None and name == pool
@@ -95,6 +97,11 @@ def _goal(
 
     goal = Goal(is_reached, moves_slots, moves_voters)
     return goal
+
+
+def count_slots_left(groups: Iterable[GroupInfo]) -> int:
+    """Return the number of slots that must still leave these groups."""
+    return sum(slots_due_to_leave(each.slots, each.wanted_slots) for each in groups)
 
 
 def pool_of(item: GroupInfo | Waiting) -> str:

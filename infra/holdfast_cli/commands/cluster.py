@@ -30,7 +30,7 @@ from holdfast_common.protocol.zones import check_zone
 from holdfast_common.servers.health import find_down_nodes
 
 from ._consequences import ONE_REPLICA_RISK, describe_change, describe_moves
-from ._goals import SETTLED, Goal, pool_of, settings_applied
+from ._goals import SETTLED, Goal, count_slots_left, pool_of, settings_applied
 from .admin import ask, fetch_all
 
 TIMEOUT: Final = "10m"
@@ -51,6 +51,7 @@ def show(as_json: Json = False) -> int:
 
     A cluster is settled when no replica or slot is due to move. Voters are the replicas that count towards a group's
     majority, and learners are new replicas that still receive their copy. A slot is a share of the lock names.
+    Stragglers are names that were in use when their slots left the group. They follow when they are free.
 
     This requires the operator key. It also works while groups have no leader.
     """
@@ -61,7 +62,7 @@ def show(as_json: Json = False) -> int:
     print(_summary(state, down=[node.node for node in state.nodes if not node.up]), end="\n\n")
     print_rows(("node", "address", "zone", "state", "health", "replicas", "leads"), map(_node_row, state.nodes))
     print()
-    columns = ("group", "leader", "voters", "learners", "slots")
+    columns = ("group", "leader", "voters", "learners", "slots", "stragglers")
     if state.pools:
         print_pools(state.pools)
         print()
@@ -142,6 +143,12 @@ def set_(
     new_tenant_pool: Annotated[
         str | None, typer.Option(metavar="NAME", help="Pool for tenants that are created without --pool.")
     ] = None,
+    refuse_old_clients: Annotated[
+        bool,
+        typer.Option(
+            "--refuse-old-clients", help="Change --groups even if connected SDKs or agents of 0.12.0 lose their locks."
+        ),
+    ] = False,
     yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = TIMEOUT,
@@ -149,14 +156,14 @@ def set_(
 ) -> int:
     """Change the groups, replicas or leader zone while the cluster serves, and wait until the change is complete.
 
-    With --groups, the command first says how many slots must move, and how many are pinned by locks. It does not wait
-    for other changes, and its own continues if it is interrupted. This requires the operator key. The exit code is 1
-    if the change is refused, and 75 if it is not complete in time.
+    A change of --groups shuts out SDKs and agents of 0.12.0 for good, and is refused while any are connected. The
+    command does not wait for other changes, and its own continues if it is interrupted. This requires the operator key.
+    The exit code is 1 if the change is refused, and 75 if it is not complete in time.
     """
     pause_s = None if pause is None else parse_seconds(pause, "--pause")
     zone, pause_ms = leader_zone and clean_input(leader_zone), None if pause_s is None else pause_ms_of(pause_s)
     pool, new_tenant_pool = (None if name is None else normalize_pool_name(name) for name in (pool, new_tenant_pool))
-    wanted = SetCluster(replicas, zone, groups, pause_ms, pool, new_tenant_pool)
+    wanted = SetCluster(replicas, zone, groups, pause_ms, pool, new_tenant_pool, refuse_old_clients)
     _check_change(wanted)
 
     async def request(admin: Admin) -> ClusterInfo:
@@ -172,6 +179,7 @@ def set_(
             pause=pause_s,
             pool=pool,
             new_tenant_pool=new_tenant_pool,
+            refuse_old_clients=refuse_old_clients,
         )
 
     apply_change(
@@ -187,6 +195,8 @@ def set_(
 
 
 def _check_change(wanted: SetCluster) -> None:
+    if wanted.refuse_old_clients and wanted.groups is None:
+        raise typer.BadParameter("--refuse-old-clients must be combined with --groups")
     if wanted == SetCluster():
         raise typer.BadParameter("nothing to change: pass --groups, --replicas, --leader-zone or --pause")
     if wanted.pool is not None and wanted.replicas is not None:
@@ -197,11 +207,11 @@ def _check_change(wanted: SetCluster) -> None:
 
 
 async def _fetch_before(admin: Admin, wanted: SetCluster) -> ClusterInfo:
-    """Return the state that a change starts from, with the pinned slots if they matter."""
+    """Return the state that a change starts from, after checking that its pools exist."""
     if names := {wanted.pool, wanted.new_tenant_pool} - {None}:
         for name in names - {each.name for each in await admin.pools()}:
             raise NotFound(f"there is no pool {name}: 'holdfast pool list' lists the pools")
-    return await admin.cluster(count_pinned=wanted.groups is not None)
+    return await admin.cluster()
 
 
 def apply_change(
@@ -271,7 +281,7 @@ class _ProgressPrinter:
                 note(f"{_group_name(group.group)} now has the voters {_format_nodes(group.voters)}")
             self._voters[group.group] = group.voters
         groups = [group for group in state.groups if self._goal.moves_slots(pool_of(group))]
-        if slots_left := sum(max(group.slots - group.wanted_slots, 0) for group in groups):
+        if slots_left := count_slots_left(groups):
             self._print_if_changed("slots", f"{pluralize(slots_left, 'slot')} left to move")
         # That count already covers the groups that merely wait for their next move.
         moving = {group.group for group in state.groups if group.slots != group.wanted_slots and not group.learners}
@@ -346,7 +356,8 @@ def _node_row(node: NodeInfo) -> tuple[object, ...]:
 def _group_row(group: GroupInfo) -> tuple[object, ...]:
     slots = str(group.slots) if group.slots == group.wanted_slots else f"{group.slots} -> {group.wanted_slots}"
     name, slots = ("meta", "-") if group.group == META_GROUP else (str(group.group), slots)
-    return name, group.leader or "-", _format_nodes(group.voters), _format_nodes(group.learners), slots
+    stragglers = "-" if group.group == META_GROUP or group.stragglers is None else group.stragglers
+    return name, group.leader or "-", _format_nodes(group.voters), _format_nodes(group.learners), slots, stragglers
 
 
 def _format_obstacle(obstacle: Waiting) -> str:

@@ -35,11 +35,8 @@ if TYPE_CHECKING:
 
 GROUPS = 2
 _REPLICAS = 3
-_GROUPS_RULE = "Plan two for every machine that you will ever run."
-_GROUPS_ADVICE = (
-    "plan two groups for every machine that you will ever run. Add groups before clients hold thousands of locks, "
-    "because held locks pin their slots: holdfast cluster set --groups N"
-)
+_GROUPS_RULE = "Plan two for every machine."
+_GROUPS_ADVICE = "plan two groups for every machine. You can add groups later: holdfast cluster set --groups N"
 _FILE, _RESTORE = "FILE", "Restore"
 
 

@@ -27,7 +27,7 @@ from holdfast_common.protocol.changes import RemoveNode, RevokeJoinToken
 from tests.support.tenants import TENANT_KEY
 
 NODES = [NodeInfo(number, f"10.0.0.{number}:7001", "", "active", number != 3, False, 2, 1) for number in (1, 2, 3)]
-GROUPS = [GroupInfo(0, 1, [1, 2, 3], [], 0, 0), GroupInfo(1, 2, [1, 2, 3], [], 4096, 4096)]
+GROUPS = [GroupInfo(0, 1, [1, 2, 3], [], 0, 0, stragglers=0), GroupInfo(1, 2, [1, 2, 3], [], 4096, 4096, stragglers=7)]
 SETTLED = ClusterInfo("c1", 5, True, WantedInfo(1, 3, ""), NODES, GROUPS, [], [], [])
 GROWING = replace(
     SETTLED,
@@ -78,7 +78,7 @@ def test_show_prints_nodes_groups_and_obstacles(router, capfd):
     out, err = capfd.readouterr()
     lines = [" ".join(line.split()) for line in out.splitlines()]
     assert lines[0] == "cluster c1 is not settled yet: 3 nodes, 1 lock group with 3 replicas, level 5"
-    assert {"3 10.0.0.3:7001 - active down 2 1", "meta 1 1,2,3 - -", "1 2 1,2 3 4096", "ab12 never"} <= set(lines)
+    assert {"3 10.0.0.3:7001 - active down 2 1", "meta 1 1,2,3 - - -", "1 2 1,2 3 4096 7", "ab12 never"} <= set(lines)
     assert lines[-1] == "group 1 needs node 3"
     assert err == "holdfast: warning: a \ufffd[31m warning\n"
 
@@ -90,7 +90,7 @@ def test_json_has_the_documented_fields(router, capfd):
     assert " ".join(shown) == "cluster level settled wanted nodes groups waiting join_tokens warnings"
     assert " ".join(shown["wanted"]) == "groups replicas leader_zone"
     assert " ".join(shown["nodes"][0]) == "node address zone state up slow replicas leads"
-    assert " ".join(shown["groups"][0]) == "group leader voters learners slots wanted_slots"
+    assert " ".join(shown["groups"][0]) == "group leader voters learners slots wanted_slots stragglers"
     assert " ".join(shown["waiting"][0]) == "group reason detail"
 
 
@@ -290,20 +290,27 @@ def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(rou
 
 
 @pytest.mark.parametrize(
-    ("pinned", "message"),
-    [
-        (0, "3072 slots must move. 0 slots are pinned by held or awaited locks.\n"),
-        (1024, "1024 slots are pinned by held or awaited locks, but enough others can move"),
-        (4000, "so only 96 can move now.\nholdfast: The change stays unfinished until 2976 pinned slots are free"),
-        (None, "3072 slots must move. Pinned slots cannot be counted"),
-    ],
+    ("level", "message"), [(10, "keeps its whole slot from moving"), (11, "0.12.0 cannot connect after this change")]
 )
-def test_groups_are_changed_after_a_forecast_of_the_pinned_slots(router, capfd, pinned, message):
-    router.responses = [replace(SETTLED, groups=[GROUPS[0], replace(GROUPS[1], pinned_slots=pinned)])]
+def test_change_of_groups_is_announced_and_refuses_old_clients_only_with_its_own_option(router, capfd, level, message):
+    router.responses = [replace(SETTLED, level=level)]
     assert run_program(["cluster", "set", "--groups", "4", "--yes"]) == 0
     err = capfd.readouterr().err
+    assert "3072 slots must move" in err
     assert message in err
-    assert "pool" not in err
+    assert run_program(["cluster", "set", "--groups", "4", "--yes", "--refuse-old-clients"]) == 0
+    assert run_program(["cluster", "set", "--replicas", "3", "--yes", "--refuse-old-clients"]) == 64
+    assert [each.refuse_old_clients for each in router.requests if isinstance(each, SetCluster)] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("left", "waiting", "code"), [(1, [], 0), (2, [], 75), (1, [Waiting(2, "pinned", "group 2 is pinned")], 75)]
+)
+def test_drain_is_complete_at_one_slot_unless_the_controller_waits_for_it(router, left, waiting, code):
+    groups = [GROUPS[0], replace(GROUPS[1], slots=4096 - left), GroupInfo(2, 1, [1, 2, 3], [], left, 0)]
+    unrelated = Waiting(0, "node_down", "node 5 is joining, but does not respond")
+    router.responses = [replace(SETTLED, settled=False, groups=groups, waiting=[unrelated, *waiting])]
+    assert run_program(["cluster", "set", "--groups", "1", "--yes", "--timeout", "0"]) == code
 
 
 def with_second_pool(*waiting, ready=True):

@@ -44,6 +44,7 @@ class Router:
             peers=Peers("router"),
             handovers=cast(Any, None),
             shape=cast(Any, None),
+            require_no_old_clients=cast(Any, None),
             health=cast(Any, None),
         )
         self._caller = ClientConnection(Connection(lambda c, k, g, r, body: None, lambda c, e: None))

@@ -491,7 +491,7 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
     second |= {"controls": False, "slow": "its syncs take 200 ms"}
     obstacle = {"group": 1, "reason": "catching_up", "detail": "node 2 at <b>far</b> is catching up"}
     status["shape"] |= {"settled": False, "waiting": [obstacle]}
-    status["shape"]["groups"][1] |= {"learners": [2], "slots": 2048, "wanted_slots": 512}
+    status["shape"]["groups"][1] |= {"learners": [2], "slots": 2048, "wanted_slots": 512, "stragglers": 1200}
     status["shape"]["nodes"][1] |= {"state": "joining", "zone": "eu/a"}
     status["shape"]["wanted"]["leader_zone"] = "eu"
     browser.sign_in(served.cluster.operator_key)
@@ -506,6 +506,7 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
         row = browser.rows("Groups and their replicas")[1]
         assert (row["Node 2 slow"], row["Group"].endswith("1 of 1 healthy")) == ("learner", True)
         assert "".join(row["Slots"].split()) == "2,048512wanted"
+        assert row["Stragglers"] == "1,200"
         assert [row["State"] for row in browser.rows("Servers")][:2] == [
             "responding",
             "responding, joining, in zone eu/a",

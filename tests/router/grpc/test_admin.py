@@ -102,10 +102,15 @@ async def test_shape_of_the_cluster_is_shown_and_changed(operator: Api) -> None:
 async def test_pools_are_listed_and_named_in_requests(operator: Api) -> None:
     (pool,) = (await operator.admin("ListPools", pb.ListPoolsRequest())).pools
     assert (pool.name, pool.for_new_tenants) == ("default", True)
-    shown = (await operator.admin("GetCluster", pb.GetClusterRequest(count_pinned=True))).cluster
-    assert [group.group for group in shown.groups if group.HasField("pinned_slots")] == pool.groups
+    shown = (await operator.admin("GetCluster", pb.GetClusterRequest())).cluster
+    assert [group.stragglers for group in shown.groups[1:]] == [0] * len(pool.groups)
     for method, request, status in (
         ("CreatePool", pb.CreatePoolRequest(name="default", groups=1), grpc.StatusCode.FAILED_PRECONDITION),
+        (
+            "UpdateCluster",
+            pb.UpdateClusterRequest(pause_ms=9, refuse_old_clients=True),
+            grpc.StatusCode.INVALID_ARGUMENT,
+        ),
         ("CreatePool", pb.CreatePoolRequest(name="EU", groups=1), grpc.StatusCode.INVALID_ARGUMENT),
         ("CreatePool", pb.CreatePoolRequest(name="eu"), grpc.StatusCode.INVALID_ARGUMENT),
         ("CreateTenant", pb.CreateTenantRequest(id="lost", pool="eu"), grpc.StatusCode.NOT_FOUND),

@@ -94,6 +94,7 @@ def add_group(group: Subject) -> None:
         ("group_leading", 1, 1),
         ("group_members", 3, 2),
         ("controller_learners", 0, 1),
+        ("controller_stragglers", 0, 50),
         ("controller_slots", 100, 60),
         ("controller_wanted_slots", 100, 100),
         ("controller_wanted_replicas", 3, 3),

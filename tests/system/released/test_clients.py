@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.errors import Conflict
 from tests.support.agent import AgentProcess
 
 from ..languages.scenario import Program
@@ -51,7 +52,9 @@ def test_exported_names_are_still_importable(tree, modules):
 
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="the agent needs Linux")
-async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_while_slots_move(tree, cluster, short_path):
+async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_when_a_change_is_refused(
+    tree, cluster, short_path
+):
     old, new = (release | cluster.environment for release in (environment_of(tree), dict(os.environ)))
 
     def through_agent(name, release):
@@ -76,8 +79,8 @@ async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_while
         }
         assert_all_say("ready")
         async with cluster.admin() as admin:
-            await admin.set_cluster(groups=3)
-            assert (await admin.wait_until_settled(timeout=120)).settled
+            with pytest.raises(Conflict, match="--refuse-old-clients"):
+                await admin.set_cluster(groups=3)
         for resident in residents.values():
             resident.send("")
         assert_all_say("checked")

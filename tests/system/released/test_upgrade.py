@@ -74,6 +74,10 @@ def test_upgrade_rollback_disk_replacement_and_growth_do_not_disturb_callers(tmp
         check_callers()
 
         servers.join(5)
+        # Only the last release's SDKs need to go, because the agents have been reloaded.
+        for worker in workers[::2]:
+            worker.end()
+        del workers[::2]
         groups = servers.result_of("cluster", "set", "--groups", "3", "--yes")["groups"]
         assert [group["slots"] // 1365 for group in groups[1:]] == [1, 1, 1]
         assert any(5 in group["voters"] for group in groups)

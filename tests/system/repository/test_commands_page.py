@@ -18,4 +18,4 @@ def test_subcommand_lists_its_own_options_and_names_the_common_ones() -> None:
 
 
 def test_init_gives_the_same_advice_on_groups_as_the_manual() -> None:
-    assert re.search("two (groups )?for every machine that you will ever run", section("holdfast init"))
+    assert re.search("two (groups )?for every machine", section("holdfast init"))

@@ -14,13 +14,11 @@ from holdfast_common.protocol.limits import JOIN_TTL_MS_DEFAULT
 from holdfast_common.protocol.redact import redacted_repr
 
 
-class ShowCluster(Struct, frozen=True, tag="cluster.show", forbid_unknown_fields=True, omit_defaults=True):
+class ShowCluster(Struct, frozen=True, tag="cluster.show", forbid_unknown_fields=True):
     """Read the nodes and groups of the cluster, and the changes that are under way. Returns :class:`ClusterInfo`.
 
     This requires the operator key.
     """
-
-    count_pinned: Annotated[bool, Meta(description="Whether each group's leader counts its pinned slots.")] = False
 
 
 class ListPools(Struct, frozen=True, tag="pool.list", forbid_unknown_fields=True):
@@ -39,6 +37,9 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     pause_ms: Annotated[int, Meta(description="How long a move may postpone acquires in its slots.")] | None = None
     pool: Annotated[str, Meta(description="The pool to which groups and leader_zone apply.")] | None = None
     new_tenant_pool: Annotated[str, Meta(description="The pool for new tenants that name none.")] | None = None
+    refuse_old_clients: Annotated[
+        bool, Meta(description="Whether to change groups even if that disconnects SDKs and agents of 0.12.0.")
+    ] = False
 
 
 class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fields=True):
@@ -99,11 +100,12 @@ class GroupInfo(Struct, frozen=True, omit_defaults=True):
     slots: int
     """The number of slots that the group has."""
     wanted_slots: int
-    """The number of slots that the group should have."""
+    """The number of slots that the group should have. A drained group is settled with one."""
     pool: str = ""
     """The name of the group's pool. It is empty for the meta group, and in a cluster with one pool."""
-    pinned_slots: int | None = None
-    """The number of slots that long holds keep in the group, or None if they were not counted."""
+    stragglers: int | None = None
+    """The number of names that stay in the group until they are free, although their slots have left. Names with one
+    tag count once. It is None if the group's leader has not reported it."""
 
 
 class PoolInfo(Struct, frozen=True):

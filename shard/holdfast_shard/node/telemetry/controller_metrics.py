@@ -54,6 +54,11 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
     )
     gauge("controller.slots", from_view(_observe_slots), "Number of slots that the `group` has")
     gauge("controller.wanted_slots", from_view(_observe_wanted_slots), "Number of slots that the `group` should have")
+    gauge(
+        "controller.stragglers",
+        from_view(lambda view: (Observation(count, {"group": group}) for group, count in view.stragglers.items())),
+        "Number of busy names that have stayed in the `group` when their slots left",
+    )
     gauge("controller.group_pool", from_view(_observe_pools), "1 for each `group` and its `pool`, if there are several")
     gauge(
         "controller.nodes", from_view(_observe_nodes), "Number of nodes, by `state`: `joining`, `active` or `leaving`"

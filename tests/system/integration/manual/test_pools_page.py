@@ -1,4 +1,4 @@
-"""The commands on the page about pools run as written, and no change waits for the pinned slots of another."""
+"""The commands on the page about pools run as written, and held locks delay no change of a pool."""
 
 import asyncio
 import json
@@ -74,29 +74,24 @@ def test_commands_add_fill_and_change_a_pool_that_other_tenants_do_not_see(tmp_p
 
 @pytest.mark.long
 @pytest.mark.timeout(180)
-async def test_pinned_slots_are_announced_and_delay_only_their_own_change(tmp_path):
+async def test_groups_are_added_and_drained_while_locks_are_held(tmp_path):
     def command(line, **options):
         return asyncio.to_thread(cluster.command, line, **options)
 
     with ZonedCluster(tmp_path, shape=Shape(nodes=2, groups=2, replicas=1)) as cluster:
         async with holdfast.connect(cluster.url, cluster.api_key) as client, cluster.admin() as admin:
-            locks = [client.lock(f"long/{number}", ttl=120) for number in range(6000)]
+            locks = [client.lock(f"long/{number}", ttl=120) for number in range(2000)]
             for start in range(0, len(locks), 500):
                 await asyncio.gather(*(lock.acquire() for lock in locks[start : start + 500]))
-            await command("cluster set --pause 1ms --yes")
-            announced = await command("cluster set --groups 5 --yes --no-wait")
-            assert "must move" in announced
-            assert "pool" not in announced
-            state = await admin.wait_until(lambda state: {each.reason for each in state.waiting} == {"pinned"}, 60)
-            moved = [each.slots for each in state.groups[3:]]
-            assert f"only {sum(moved)} can move now" in announced
-            assert 0 < min(moved) <= max(moved) <= min(moved) + 1
+            assert "must move" in await command("cluster set --groups 3 --yes")
+            state = await admin.wait_until(lambda state: sum(each.stragglers for each in state.groups) > 500, 10)
+            assert [each.slots // 1365 for each in state.groups[1:]] == [1, 1, 1]
 
             await command("pool create second --groups 1")
-            assert "this change is complete" in await command("node remove 2 --yes")
-            await command("cluster set --replicas 1 --leader-zone eu --yes")
-            assert "held or awaited" in await command("cluster wait --timeout 0", code=75)
-            assert [each.settled for each in await admin.pools()] == [False, True]
+            await command("cluster set --groups 1 --yes")
+            assert "1 -> 0" in await command("cluster show")
+            assert [each.settled for each in await admin.pools()] == [True, True]
+            assert all(lock.held for lock in locks)
 
 
 @pytest.mark.long
