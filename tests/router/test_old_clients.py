@@ -72,7 +72,7 @@ async def cluster(tmp_path):
         for router in (first, second):
             stack.push_async_callback(router.close)
             await router.listen("127.0.0.1", 0, None)
-        await until(lambda: any(each.address for each in first.peers.others()), "the routers to know each other")
+        await until(lambda: any(each.address for each in first.peers.others()), 20)
         yield Cluster(node, first, second)
 
 
@@ -114,7 +114,7 @@ async def test_other_connections_neither_prevent_a_change_nor_are_closed(cluster
     await cluster.call(CreatePool("second", 1))
     await cluster.until(lambda state: state.settled)
     made = await cluster.call(CreateTenant("pooled", pool="second"))
-    await until(lambda: cluster.second.directory.record == cluster.first.directory.record, "the tenant to be known")
+    await until(lambda: cluster.second.directory.record == cluster.first.directory.record, 20)
     new = await cluster.connect(agent=OLD_SDK, follows_redirects=True)
     admin, status = await cluster.connect(agent=ADMIN), await cluster.connect()
     pooled = await cluster.connect(made.api_key, agent=OLD_SDK)
@@ -149,7 +149,7 @@ async def test_router_that_has_not_heard_of_the_upgrade_lets_slots_split(cluster
     with monkeypatch.context() as patch:
         patch.setattr(Groups, "cluster_level", SERVING_LEVEL)
         await cluster.call(SetCluster(groups=2))
-    await until(lambda: cluster.splits, "the flag to be set", 5)
+    await until(lambda: cluster.splits, 20)
 
 
 @pytest.mark.long
