@@ -84,7 +84,9 @@ class Transfer:
         )
         requests = lock_table.request_index.get(slot, {}).values()
         live = sum(not past_request.has_expired(lock_table.clock) for past_request in requests)
-        return rows + live // limits.MOVE_REQUEST_IDS_PER_ROW
+        # The entries of stragglers that are free or elsewhere have no rows, and cost about as much as request ids.
+        entries = len(lock_table.ownership.stragglers.get(slot, ()))
+        return max(rows, entries // limits.MOVE_REQUEST_IDS_PER_ROW) + live // limits.MOVE_REQUEST_IDS_PER_ROW
 
     # EXPORT.
 

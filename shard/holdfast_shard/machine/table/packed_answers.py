@@ -32,7 +32,9 @@ def pack_answers(client: Client) -> None:
 def unpack_answers(client: Client, seqs: list[int]) -> None:
     """Move the pages with these sequence numbers back to ``client.answers``."""
     for page in client.packed_answers.keys() & {seq // PAGE_SEQS for seq in seqs}:
-        client.answers |= _read_page(page, client.packed_answers.pop(page))
+        for seq, answer in _read_page(page, client.packed_answers.pop(page)).items():
+            client.answers[seq] = answer
+            client.note_redirects(seq, answer[3])
 
 
 def drop_pages(client: Client, watermark: int) -> None:
