@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import product
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.frames import (
@@ -36,7 +36,7 @@ from holdfast_common.protocol.frames import (
     decode_group_request,
     encode,
 )
-from holdfast_common.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, STAMP_MIN
+from holdfast_common.protocol.levels import COORDINATING_LEVEL, DISTRIBUTED_LEVEL, SPLIT_SLOTS_LEVEL, STAMP_MIN
 from holdfast_common.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
 from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.operations import CHARGED_BY_ROWS
@@ -44,16 +44,20 @@ from holdfast_common.protocol.redis_keys import FOREVER
 from holdfast_shard.machine import Control, EntryResult, Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
+    ExportNames,
     ExportSlots,
-    ImportSlots,
-    MovedCounter,
+    ImportNames,
+    PauseNames,
     PauseSlots,
     decode_import,
 )
+from holdfast_shard.machine.table.ownership import key_of
 from tests.shard.machine import invariants
 from tests.shard.machine.beliefs import Belief, Beliefs
 from tests.shard.machine.driver import GENESIS, Op, section, stamped
+from tests.shard.machine.other_group import OtherGroup
 from tests.shard.machine.reference import Answer, Reference
+from tests.shard.machine.reference_moves import OTHER_GROUP
 from tests.shard.machine.reference_reads import Reads
 from tests.shard.machine.steps import (
     NAMES,
@@ -120,8 +124,7 @@ class World:
         self.pause = Pause()
         self.tokens: dict[tuple[int, str], list[int]] = {}
         self.copy: Copy | None = None
-        self.exports: list[ImportSlots] = []
-        """The exports whose slots have not returned yet."""
+        self.other_group = OtherGroup()
         self.beliefs = Beliefs(self._holds_of)
         self.seen: dict[str, int] = {}
         self._elect(Elect())
@@ -213,6 +216,12 @@ class World:
         for tenant in set(TENANTS):
             assert self.machine.totals_of(tenant) == Reads(self.reference).totals(tenant), f"totals of tenant {tenant}"
 
+    def _check_owners(self) -> None:
+        for tenant, name in product((1, 2), filter(None, NAMES)):
+            slot = slot_of(tenant, name)
+            is_elsewhere = slot not in self.genesis.slots or self.other_group.has(slot, key_of(tenant, name))
+            assert self.machine.has_name(tenant, slot, name) != is_elsewhere, "exactly one group serves each name"
+
     # Operations.
 
     def _do(self, step: Do) -> None:
@@ -289,19 +298,28 @@ class World:
         moving = self.reference.moving
         number = moving.last.move + 1
         slots = tuple(dict.fromkeys(slot_of(tenant, NAMES[name]) for name in step.names for tenant in (1, 2)))
-        if step.action == "pause":
+        splits = step.splits and self.reference.level >= SPLIT_SLOTS_LEVEL
+        if step.action == "pause" and splits:
+            made = PauseNames(number, slots, step.amount)
+        elif step.action == "pause":
             made = PauseSlots(number, slots, step.amount, step.end_old_claims)
+        elif step.action == "export" and splits:
+            made = ExportNames(number, slots, self.genesis.group, OTHER_GROUP)
         elif step.action == "export":
             made = ExportSlots(number, slots, step.end_old_claims)
         elif step.action == "end":
             made = EndOldClaims(moving.claims_to_end or number)
-        elif self.exports and not any(batch.tenant == 0 for batch in self.pending):
-            made = _returning(self.exports.pop(0), number, step.amount)
+        elif splits:
+            self._close()  # The import has the ages of request ids, so no time may pass before it is applied.
+            staying = {key_of(tenant, NAMES[name]) for name in step.names if NAMES[name] for tenant in (1, 2)}
+            made = self.other_group.return_names(moving.last.move + 1, step.amount, staying, self.machine.clock_ms)
+        elif self.other_group.exports and not any(batch.tenant == 0 for batch in self.pending):
+            made = self.other_group.return_slots(number, step.amount)
         else:
             return
         self.sent.append(stamped(0, section(0, 0, [Op(Kind.MOVE, options=Options(change=encode(made)))])))
         self.pending.append(self.sent[-1])
-        if step.closes or step.action == "export":
+        if step.closes or isinstance(made, ExportSlots | ExportNames | ImportNames):
             self._close()
 
     def _elect(self, step: Elect) -> None:
@@ -365,7 +383,7 @@ class World:
         elapsed_ms = self.elapsed if elapsed_ms is None else elapsed_ms
         encoded_frames = [encode(frame) for frame in frames]
         payload = None if stamp is None else build_entry(stamp, elapsed_ms, encoded_frames, control)
-        exported = self.machine.exported
+        exported, last_move = self.machine.exported, self.reference.moving.last.move
         result = self.machine.apply(self.index, self.term, payload)
         expected = self.reference.apply(self.term, stamp, elapsed_ms, frames, control)
         if self.copy is not None:
@@ -377,7 +395,10 @@ class World:
             return []
         self._learn(frames, answers)
         if self.machine.exported is not exported and decode_import(self.machine.exported).slots:
-            self.exports.append(decode_import(self.machine.exported))
+            self.other_group.take(decode_import(self.machine.exported), self.machine.clock_ms)
+        if self.compared and self.reference.moving.last.move != last_move:
+            invariants.check_rows(self.machine)
+            self._check_owners()
         # Use real time, because the group clock may pause but must never run faster.
         self.beliefs.told(self.real_ms, frames, answers, result.events, self.reference.level)
         for belief in self.beliefs.living(self.real_ms):
@@ -400,7 +421,7 @@ class World:
         body = section(0, 0, [Op(Kind.CHECK, 0, belief.name, token=belief.token)])
         answers = decode_answer_list(self.machine.read(encode([stamped(belief.tenant, body)])))[0]
         # The group does not know which token of a delegated hold is in use.
-        is_owned = self.machine.owns(slot_of(belief.tenant, belief.name))
+        is_owned = self.machine.has_name(belief.tenant, slot_of(belief.tenant, belief.name), belief.name)
         return is_owned and answers.statuses in (bytes([Status.OK]), bytes([Status.MOVED]))
 
     def _holds_of(self, tenant: int, client: int, lease: int) -> HoldsView:
@@ -434,6 +455,7 @@ class World:
         assert (machine.clock_ms, machine.stamp) == (reference.clock, reference.stamp)
         status = machine.move_status()
         assert (status.last, status.claims_to_end) == (reference.moving.last, reference.moving.claims_to_end)
+        assert status.stragglers == len(reference.moving.kept())
         assert machine.has_backlog or not reference.backlog(), "a leader goes on until nothing is left"
         counted = {tenant: counts for tenant, counts in machine._inspection.tenants() if tenant in TENANTS}
         for tenant, counts in counted.items():
@@ -519,14 +541,6 @@ def owned_slots() -> tuple[int, ...]:
     stamps = [stamped(tenant, section(0, 0, [Op(Kind.ACQUIRE, 0, "elsewhere")])) for tenant in set(TENANTS)]
     foreign = {int.from_bytes(stamp.slots, "little") for stamp in stamps}
     return tuple(slot for slot in range(SLOTS) if slot not in foreign)
-
-
-def _returning(export: ImportSlots, number: int, ahead: int) -> ImportSlots:
-    """Return the import with which another group gives the slots back, after it has issued tokens of its own."""
-    rows = [
-        replace(row, last_token=row.last_token + ahead) if isinstance(row, MovedCounter) else row for row in export.rows
-    ]
-    return replace(export, move=number, rows=tuple(rows), stamp=export.stamp + ahead // 1000)
 
 
 def back_in(numbers: list[int], back: int) -> int:

@@ -42,7 +42,7 @@ class Reads:
     def _answer(self, tenant: int, client: Client | None, asked: Asked) -> Answer:
         name = (tenant, asked.name)
         if asked.kind in (Kind.GET, Kind.CHECK, Kind.WAITERS) and not self._book.owns(name):
-            return (Status.MOVED, 0, 0, None)
+            return self._book.moved(tenant, [asked.name])
         if asked.kind not in (Kind.HOLDS, Kind.TICKETS) and self._book.is_stranger(tenant):
             return (Status.MOVED, 0, 0, None)
         match asked.kind:

@@ -8,10 +8,11 @@ from holdfast_common.protocol.frames import Kind, Options, QuotaShare
 from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.limits import METADATA_BYTES_MAX, TTL_MS_MAX, WAITERS_PER_LOCK_MAX
 
-PATHS = ("{t}", "{t}/a", "{t}/a/x", "{t}/a/y:1", "{t}/ab", "q/1", "q/2", "{t}/a/..")
+PATHS = ("{t}", "{t}/a", "{t}/a/x", "{t}/a/y:1", "{t}/ab", "q/1", "q/2424", "{t}/a/..")
 PREFIXES = ("{t}/", "{t}/a/", "{t}/a/y:", "q/")
-NAMES = ("a", "b", "{a}c", "\x07", "elsewhere", "", *PATHS, *PREFIXES)
-"""The lock names in traces. The fourth is invalid, the fifth belongs to another group, and the sixth has no slot."""
+NAMES = ("a", "b5239", "{a}c", "\x07", "elsewhere", "", *PATHS, *PREFIXES)
+"""The lock names in traces. The fourth is invalid, the fifth belongs to another group, and the sixth has no slot.
+The first two share a slot, and so do the two under ``q/``."""
 SESSIONS = (b"s" * 16, b"t" * 16, b"u" * 16, b"short")
 TENANTS = (1, 1, 1, 2)
 """The tenants of the clients with which a trace starts."""
@@ -136,15 +137,21 @@ class Stray:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A step of a move: ``pause``, ``export``, ``import`` or ``end``. An import brings back the oldest export."""
+    """A step of a move: ``pause``, ``export``, ``import`` or ``end``.
+
+    The import of whole slots brings back the oldest export. A splitting one brings back all that has left.
+    """
 
     action: str
     names: tuple[int, ...] = ()
-    """The names whose slots the step has, for each tenant."""
+    """The names whose slots the step has, for each tenant. For a splitting import, those that stay in the other
+    group."""
     amount: int = 0
     """The length of a pause. For an import, the number of tokens and milliseconds by which the other group is ahead."""
     end_old_claims: bool = False
     closes: bool = True
+    splits: bool = False
+    """Whether busy names stay behind, if the group has the level for that."""
 
 
 Step = Do | Pass | Again | Elect | Rise | Allot | Delete | Join | Look | Swap | Export | Stray | Move | Pause

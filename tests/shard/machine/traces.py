@@ -117,6 +117,30 @@ def moving_trace(rng: Random, length: int) -> list[Step]:
         claims = [at for at, step in enumerate(steps) if isinstance(step, Do) and step.kind == Kind.CLAIM]
         for at in claims:
             steps[at] = replace(steps[at], back=rng.choice([3, 5]))
+    return _with_moves(rng, steps)
+
+
+def splitting_trace(rng: Random, length: int) -> list[Step]:
+    """Return a trace in which slots move without their busy names. In some, whole slots have moved before."""
+    steps = rng.choice([trace, moving_trace, moving_trace, keys_trace, jobs_trace, pauses_trace])(rng, length)
+    if not any(isinstance(step, Move) for step in steps):
+        steps = _with_moves(rng, steps)
+    used = sorted({step.name for step in steps if isinstance(step, Do)})
+    first = rng.choice([0, 0, rng.randrange(len(steps))])
+    split: list[Step] = [*steps[:first], Rise()]
+    for step in steps[first:]:
+        if not isinstance(step, Move):
+            split.append(step)
+        elif step.action == "import":
+            staying = tuple(name for name in used if rng.random() < 0.2)
+            # Without the import, the next export finds only stragglers.
+            split += [replace(step, names=staying, splits=True)] * (rng.random() < 0.7)
+        else:
+            split.append(replace(step, closes=step.closes or step.action == "end", splits=True))
+    return split
+
+
+def _with_moves(rng: Random, steps: list[Step]) -> list[Step]:
     names = tuple(sorted({step.name for step in steps if isinstance(step, Do) and step.kind == Kind.ACQUIRE}))
     moved: list[Step] = []
     due: list[Step] = []
