@@ -13,16 +13,21 @@ import pytest
 
 from holdfast_common.protocol import limits
 from holdfast_common.protocol.batches import pause_request
-from holdfast_common.protocol.frames import PROCESS_SHIFT, SDK_HELD, Kind, MarkKind, Mode, Options
+from holdfast_common.protocol.frames import FOLLOWS_SLOT_TABLE, PROCESS_SHIFT, SDK_HELD, Kind, MarkKind, Mode, Options
+from holdfast_common.protocol.limits import SLOTS
+from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.redis_keys import KeyType
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.move_records import ExportNames, ImportNames
 from holdfast_shard.machine.table.row_table import LAPSED_MS
 from tests.shard.machine.driver import Client, Cluster, Op, frame, section
 from tests.shard.machine.key_driver import create
+from tests.shard.machine.move_driver import request
 
 COUNT = 100
 NOISE_BYTES = 6000
 SESSION = b"s" * 16
+ELSEWHERE = ("{u}", *(f"{{u{number}}}" for number in range(31)))
 Grow = Callable[[Client, str], object]
 
 
@@ -72,6 +77,12 @@ def claim_names(client: Client, name: str) -> None:
     client.op(Kind.CLAIM, wait=5000, options=Options(cursor=f"{{t}}busy\n{name}"))
 
 
+def claim_elsewhere(client: Client, _: str) -> None:
+    if client.cluster.machine.owns(slot_of(1, "{u}")):
+        client.cluster.entry(request(ExportNames(1, tuple(slot_of(1, tag) for tag in ELSEWHERE), 1, 2)))
+    leave_response(client, Kind.CLAIM, "", token=FOLLOWS_SLOT_TABLE, options=Options(cursor="\n".join(ELSEWHERE)))
+
+
 KINDS: dict[str, Grow] = {
     "hold": Client.acquire,
     "hold with metadata": lambda client, name: client.acquire(name, metadata=bytes(1024)),
@@ -106,6 +117,7 @@ KINDS: dict[str, Grow] = {
     "client": lambda client, _: client.cluster.client(),
     "response to a try": lambda client, _: leave_response(client, Kind.ACQUIRE, "{t}busy"),
     "response to a keepalive": lambda client, _: leave_response(client, Kind.KEEPALIVE, "", lease=1),
+    "response to a claim of another group's names": claim_elsewhere,
     "packed responses": leave_packed_responses,
     "end reason": then_expire(lambda client, _: client.acquire("{t}busy", wait=100)),
     "process": describe_process,
@@ -121,8 +133,9 @@ UNCOUNTED = {
     "add a reference to a counted row while it is listed": "LockTable.listings Tenant.age_listing Tenant.name_listing",
     "do not grow with a tenant": """
         LockTable.observer LockTable.snapshot_observer LockTable.tenants_to_report LockTable.witness MoveResult.held
-        MoveResult.slots MoveResult.stayed Pause.slots
+        MoveResult.stayed Ownership.freed_slots Ownership.paused Pause.slots
     """,
+    "last until a move, and have a test of their own": "Ownership.entries_by_tenant Ownership.stragglers",
     "are emptied by the same entry or the next ones": """
         LockTable.descendant_scans LockTable.events LockTable.handover_limits LockTable.newly_claimable LockTable.paused
         LockTable.pending_frees LockTable.unblocked_ancestors LockTable.unreported_holds Session.pending_frees
@@ -188,6 +201,19 @@ def test_estimate_follows_real_growth_and_returns_to_zero(kind: str) -> None:
     for _ in range(3):
         cluster.pass_time(LAPSED_MS)
     assert machine.size_by_tenant() == {}
+
+
+def test_estimate_follows_the_entries_of_stragglers_until_they_have_followed() -> None:
+    cluster, slot = new_client().cluster, slot_of(1, "{u}")
+    keys = [1 << 32 | number * SLOTS + slot for number in range(10 * COUNT)]
+    cluster.entry(request(ExportNames(1, (slot,), 1, 2)))
+    arrival = request(ImportNames(2, (slot,), (), source=2, target=1, left_behind={slot: dict.fromkeys(keys, 2)}))
+    with growth_of(cluster) as measure:
+        cluster.entry(arrival)
+        real, estimate = measure()
+        cluster.entry(request(ImportNames(3, (slot,), (), source=2, target=1, followers={slot: keys})))
+        assert measure()[1] == 0
+    assert 0.8 * real <= estimate <= 8 * real
 
 
 def fields_of(root: object) -> Iterator[tuple[str, object]]:

@@ -1,4 +1,4 @@
-"""Slots move between two lock machines, with their marks and request ids and without a lock."""
+"""Whole slots move between two lock machines, with their marks and request ids and without a lock."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import pytest
 from msgspec import convert
 
 from holdfast_common.protocol import limits
-from holdfast_common.protocol.batches import internal_request
 from holdfast_common.protocol.frames import (
     DELETED_VERSION,
     FOLLOWS_SLOT_TABLE,
@@ -21,8 +20,6 @@ from holdfast_common.protocol.frames import (
     QuotaShare,
     Reason,
     Status,
-    decode_answer_list,
-    encode,
 )
 from holdfast_common.protocol.levels import (
     BILLING_LEVEL,
@@ -38,7 +35,7 @@ from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.recipes import JobPage, RunOutcome
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_common.protocol.tenants import Quotas
-from holdfast_shard.machine import Control, LockMachine, build_entry
+from holdfast_shard.machine import LockMachine
 from holdfast_shard.machine.meta_state.quota_shares import QuotaShares
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
@@ -53,36 +50,12 @@ from holdfast_shard.machine.move_records import (
 from holdfast_shard.machine.records import Restored
 from holdfast_shard.node.serving.watches import Watches
 from tests.shard.machine import invariants
-from tests.shard.machine.driver import GENESIS, PLENTY, Client, Cluster, Op, frame, section
+from tests.shard.machine.driver import GENESIS, PLENTY, Cluster, Op, frame, section
 from tests.shard.machine.key_driver import create, delete, state, update
+from tests.shard.machine.move_driver import NAME, SLOT, Group, request
 
-NAME = "{t}/a"
-SLOT = slot_of(1, NAME)
 OTHER = slot_of(1, "{u}")
 REQUEST = b"r" * 16
-
-
-def request(step) -> bytes:
-    return internal_request(Kind.MOVE, [Options(change=step if isinstance(step, bytes) else encode(step))])
-
-
-class Group(Cluster):
-    def __init__(self, **genesis) -> None:
-        super().__init__(LockMachine(replace(GENESIS, **genesis)))
-        self.one, self.two = self.client(), self.client()
-
-    def step(self, step) -> Status:
-        return Status(decode_answer_list(self.entry(request(step)).answers[0])[0].statuses[0])
-
-    def export(self, move: int = 1, slots=(SLOT,), **fields) -> MoveResult:
-        assert self.step(ExportSlots(move, slots, **fields)) == Status.OK
-        return self.machine.move_status().last
-
-    def control(self, level: int = 0, stamp: int = 0) -> None:
-        self.append(build_entry(self.term, self.elapsed, [], Control(level, stamp)))
-
-    def claim(self, client: Client | None = None, prefix: str = "{t}/", token: int = FOLLOWS_SLOT_TABLE, **fields):
-        return (client or self.two).op(Kind.CLAIM, prefix, token=token, ttl=60_000, **fields)
 
 
 def move(source: Group, target: Group, number: int = 1, slots=(SLOT,)) -> None:
@@ -395,7 +368,9 @@ def test_watchers_see_marks_arrive_and_never_see_them_leave(a, b) -> None:
     ]
     a.one.release("{u}", token)
     a.export(2, (OTHER,))
-    assert [(notice.watched.fresh, notice.watched.views) for notice in watches[0].take_notices(1, bool)] == [(True, [])]
+    assert [(notice.watched.left, notice.watched.views) for notice in watches[0].take_notices(1, bool)] == [
+        (["{u}"], [])
+    ]
 
 
 # Size.

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
 from holdfast_common.protocol.batches import internal_request
-from holdfast_common.protocol.changes import SetCluster
+from holdfast_common.protocol.changes import SetCluster, SetClusterWithSplits
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.messages import SlotTable, slot_owners
@@ -18,9 +19,11 @@ from holdfast_common.protocol.names import slot_of
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import MoveStatus
+from holdfast_shard.machine.moves.search import PAUSE_AGAIN_MS
 from holdfast_shard.node.control import moves
 from holdfast_shard.node.control.messages import MoveReply
-from holdfast_shard.node.control.moves import RESCAN_S, RETRY_SLOT_S, TABLE_PROPAGATION_S, SlotMover
+from holdfast_shard.node.control.moves import RETRY_SLOT_S, SEARCH_INTERVAL_S, SlotMover
+from holdfast_shard.node.control.whole_slots import TABLE_PROPAGATION_S
 from tests.shard.machine.driver import Cluster
 from tests.shard.machine.meta_driver import Meta, record_with
 
@@ -36,11 +39,11 @@ def without_delays(monkeypatch):
 class World:
     """Two lock groups, of which the second has the slots of ``NAMES`` and is being drained."""
 
-    def __init__(self):
+    def __init__(self, splits=False):
         drained = {slot_of(1, name) for name in NAMES}
         owners = [2 if slot in drained else 1 for slot in range(SLOTS)]
         self.meta = Meta(replace(record_with(1, (1,), (1,), (1,)), table=SlotTable(1, pack_slots(owners))))
-        self.meta.make(SetCluster(groups=1))
+        self.meta.make((SetClusterWithSplits if splits else SetCluster)(groups=1))
         share = (QuotaShare(1, 1, 1000, 1000, 1000),)
         self.groups = {
             group: Cluster(
@@ -89,19 +92,32 @@ class World:
         self.mover.close()
         raise AssertionError("the mover never rests")
 
+    async def search(self):
+        """Let the leaders search for stragglers, and the mover act on what they find."""
+        self.now += SEARCH_INTERVAL_S
+        survey = self.mover.survey()
+        found = {group: self.groups[group].machine.ready_slots(survey.pause_ms) for group in survey.scanned_groups}
+        self.mover.on_ready_slots(found)
+        return await self.run()
+
+    def stragglers(self):
+        return self.groups[2].machine.move_status().stragglers
+
     def check(self, left=0):
         owners = slot_owners(self.meta.machine.table)
         assert (owners.count(2), self.meta.machine.move) == (left, None)
         for number, group in self.groups.items():
             assert [slot for slot in range(SLOTS) if group.machine.owns(slot) != (owners[slot] == number)] == []
         client = self.groups[1].client()
-        moved = [name for name in NAMES if owners[slot_of(1, name)] == 1]
+        moved = [name for name in NAMES if self.groups[1].machine.has_name(1, slot_of(1, name), name)]
+        assert moved == [name for name in NAMES if not self.groups[2].machine.has_name(1, slot_of(1, name), name)]
         assert {client.mark(name, MarkKind.GATE, 8).status for name in moved} <= {Status.BUSY}
 
 
-async def test_next_controller_finishes_a_move_that_was_interrupted_after_any_message():
+@pytest.mark.parametrize("splits", [False, True])
+async def test_next_controller_finishes_a_move_that_was_interrupted_after_any_message(splits):
     for last in range(1, 7):  # The five messages of one move, and the first of the next.
-        world, count = World(), itertools.count(1)
+        world, count = World(splits), itertools.count(1)
 
         def interrupt(deliver, world=world, count=count, last=last):
             deliver()
@@ -115,8 +131,11 @@ async def test_next_controller_finishes_a_move_that_was_interrupted_after_any_me
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_messages_may_be_lost_late_or_repeated(seed):
-    world, rng, sent = World(), random.Random(seed), []
+@pytest.mark.parametrize("splits", [False, True])
+async def test_messages_may_be_lost_late_or_repeated(splits, seed):
+    world, rng, sent = World(splits), random.Random(seed), []
+    client = world.groups[2].client()
+    tokens = {name: client.acquire(name, ttl=600_000).token for name in NAMES[: 10 * splits]}
 
     def unreliably(deliver):
         sent.append(deliver)
@@ -125,6 +144,9 @@ async def test_messages_may_be_lost_late_or_repeated(seed):
 
     world.on_message = unreliably
     assert await world.run() == {}
+    for name, token in tokens.items():
+        assert client.release(name, token).status == Status.OK
+    assert [await world.search() for _ in range(2)] == [{}, {}]
     world.check()
 
 
@@ -155,28 +177,6 @@ async def test_pinned_slot_is_tried_once_a_minute():
     world.check(left=1)
     world.now += 1
     assert await world.run() == {}
-    world.check()
-
-
-async def test_reported_pinned_slot_is_not_tried_until_a_later_report_lacks_it():
-    world = World()
-    source, client = world.groups[2], world.groups[2].client()
-
-    def scan():
-        survey = world.mover.survey()
-        pinned = {group: world.groups[group].machine.pinned_slots(survey.pause_ms) for group in survey.scanned_groups}
-        world.mover.on_pinned_slots(pinned)
-        return pinned
-
-    token = client.acquire(NAMES[0], ttl=60_000).token
-    assert source.machine.pinned_slots(250) == [], "a pause may outlast a young hold"
-    source.pass_time(251)
-    assert (scan(), scan()) == ({2: [slot_of(1, NAMES[0])]}, {})
-    assert (await world.run(), world.meta.machine.last_move) == ({2: "pinned"}, 2)
-    assert source.machine.move_status().last.stayed == {}
-    client.release(NAMES[0], token)
-    world.now += RESCAN_S
-    assert (scan(), await world.run()) == ({2: []}, {})
     world.check()
 
 
@@ -213,3 +213,109 @@ async def test_old_claims_are_ended_only_when_routers_have_had_time_to_learn_the
     assert world.mover.claims_to_end() == {}
     world.now += TABLE_PROPAGATION_S
     assert world.mover.claims_to_end() == {2: 1}
+
+
+# Moves that leave busy names behind.
+
+FIRST, SECOND = sorted(NAMES, key=lambda name: slot_of(1, name))[:2]
+
+
+async def drained_with(*names):
+    """Return a world whose second group is down to one slot, and the releases of the names that it still holds."""
+    world = World(splits=True)
+    client = world.groups[2].client()
+    tokens = {name: client.acquire(name, ttl=600_000).token for name in names}
+    world.groups[2].pass_time(1000)
+    assert (await world.run(), world.stragglers()) == ({}, len(names))
+    world.check(left=1)
+    return world, [partial(client.release, name, token) for name, token in tokens.items()]
+
+
+async def test_stragglers_follow_when_they_are_free_and_the_last_slot_follows_them():
+    world, releases = await drained_with(FIRST, SECOND)
+    moves, version = world.meta.machine.last_move, world.meta.machine.version
+    assert (await world.search(), world.meta.machine.last_move) == ({}, moves), "a long hold causes no move"
+    for left, release in zip((1, 0), releases, strict=True):
+        release()
+        assert (await world.search(), world.stragglers(), world.meta.machine.version) == ({}, left, version)
+        world.check(left=1)
+    assert await world.search() == {}
+    world.check()
+    world.now += SEARCH_INTERVAL_S
+    assert world.mover.survey().scanned_groups == ()
+
+
+async def test_cluster_stays_settled_while_stragglers_and_the_last_slot_follow():
+    world, (release,) = await drained_with(FIRST)
+    seen = []
+
+    def review_after(deliver):
+        deliver()
+        seen.append(world.review())
+
+    world.on_message = review_after
+    release()
+    await world.search()
+    await world.search()
+    world.check()
+    assert seen == [{}] * len(seen)
+
+
+async def test_pause_that_has_failed_is_repeated_after_a_minute_but_a_free_straggler_leaves_at_once():
+    world, (release,) = await drained_with(FIRST)
+    source, client = world.groups[2], world.groups[2].client()
+
+    async def moves_for_a_young_hold(token):
+        before = world.meta.machine.last_move
+        client.release(FIRST, token)
+        token = client.acquire(FIRST, ttl=600_000).token
+        await world.search()
+        return token, world.meta.machine.last_move - before
+
+    release()
+    token, first = await moves_for_a_young_hold(0)
+    source.pass_time(PAUSE_AGAIN_MS - 1000)
+    token, early = await moves_for_a_young_hold(token)
+    source.pass_time(1000)
+    token, due = await moves_for_a_young_hold(token)
+    assert (first, early, due, world.stragglers()) == (1, 0, 1, 1)
+    client.release(FIRST, token)
+    await world.search()
+    assert world.stragglers() == 0
+
+
+async def test_straggler_that_is_never_free_leaves_in_a_pause():
+    world, (release,) = await drained_with(FIRST)
+    source, client = world.groups[2], world.groups[2].client()
+    release()
+    token = client.acquire(FIRST).token
+
+    def cycle(deliver):
+        nonlocal token
+        deliver()
+        client.release(FIRST, token)
+        token = client.acquire(FIRST).token
+
+    world.on_message = cycle
+    await world.search()
+    assert source.machine.move_status().stragglers == 0
+
+
+async def test_no_straggler_follows_while_a_backup_holds_the_moves():
+    world, (release,) = await drained_with(FIRST)
+    release()
+    world.mover.suspended_until = world.now + 10
+    assert (await world.search(), world.stragglers()) == ({}, 1)
+    world.now += 10
+    assert (await world.search(), world.stragglers()) == ({}, 0)
+
+
+async def test_pinned_slots_move_at_once_when_the_pool_begins_to_split():
+    world = World()
+    client = world.groups[2].client()
+    for name in (FIRST, SECOND):
+        client.acquire(name, ttl=600_000)
+    assert (await world.run())[2] == "pinned"
+    world.meta.make(SetClusterWithSplits(groups=1))
+    assert (await world.run(), world.stragglers()) == ({}, 1)
+    world.check(left=1)

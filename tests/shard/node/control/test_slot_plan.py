@@ -8,10 +8,20 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_common.protocol.layout import GroupLayout, Layout
+from holdfast_common.protocol.levels import SPLIT_SLOTS_LEVEL
 from holdfast_common.protocol.limits import MOVE_SLOTS_MAX, SLOTS
-from holdfast_shard.formation import place_slots
-from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
-from holdfast_shard.machine.move_records import ExportSlots, MoveResult, MoveStatus, PauseSlots
+from holdfast_common.protocol.messages import PoolRecord, SlotTable
+from holdfast_shard.formation import pack_slots, place_slots
+from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd, SplittingMove
+from holdfast_shard.machine.move_records import (
+    ExportNames,
+    ExportSlots,
+    MoveResult,
+    MoveStatus,
+    PauseNames,
+    PauseSlots,
+    ReadySlots,
+)
 from holdfast_shard.node.control.slot_plan import RING_GROUPS_MAX, SlotPlan, next_step
 
 TWO = tuple(place_slots([1, 2]))
@@ -22,12 +32,14 @@ def layout_of(wanted, groups, **settings):
     return Layout(1, 1, (), rows, wanted_groups=wanted, **settings)
 
 
-def plan_of(wanted, owners=TWO, *, statuses=None, stayed=None, unsupplied=(), **settings):
-    groups = max(wanted, *owners)
-    statuses = dict.fromkeys(range(1, groups + 1), MoveStatus()) | (statuses or {})
+def plan_of(wanted, owners=TWO, *, splits=False, statuses=None, stayed=None, ready=None, unsupplied=(), **settings):
+    groups = range(1, max(wanted, *owners) + 1)
+    statuses = dict.fromkeys(groups, MoveStatus(level=SPLIT_SLOTS_LEVEL)) | (statuses or {})
     reached = {group: status for group, status in statuses.items() if status is not None}
-    layout = layout_of(wanted, groups, **settings)
-    return SlotPlan(layout, owners, reached, stayed or {}, lambda group: group not in unsupplied)
+    layout = layout_of(wanted, len(groups), **settings)
+    pool = PoolRecord(0, "default", tuple(groups), SlotTable(1, pack_slots(owners), splits))
+    stuck = {(owners[slot], slot): why for slot, why in (stayed or {}).items()}
+    return SlotPlan(layout, pool, reached, stuck, ready or {}, lambda group: group not in unsupplied)
 
 
 def settle(wanted, owners=TWO, **options):
@@ -64,21 +76,40 @@ def test_other_slots_are_taken_for_pinned_ones():
     assert all(owners[slot] == TWO[slot] for slot in pinned)
 
 
-@pytest.mark.parametrize("free_every", [3, 20, 1000])
-def test_slots_that_can_move_are_divided_evenly_even_if_the_new_groups_get_ready_in_turn(free_every):
-    pinned = {slot: "pinned" for slot in range(SLOTS) if slot % free_every}
-    owners, _, _ = settle(8, stayed=pinned, unsupplied=[4])
-    owners, _, reasons = settle(8, owners, stayed=pinned)
-    counts = [owners.count(group) for group in range(3, 9)]
-    assert (sum(counts), reasons) == (SLOTS - len(pinned), {1: "pinned", 2: "pinned"})
-    assert max(counts) - min(counts) <= 1
-
-
 @pytest.mark.parametrize("obstacle", ["pinned", "too_large"])
-def test_drain_waits_for_the_last_slot(obstacle):
+def test_drain_of_whole_slots_waits_for_the_last_slot(obstacle):
     owners = [1] * (SLOTS - 40) + [2] * 40
     owners, _, reasons = settle(1, owners, stayed={SLOTS - 1: obstacle})
     assert (owners.count(2), reasons) == (1, {2: obstacle})
+
+
+def test_drain_with_splits_is_settled_at_one_slot_and_moves_that_slot_only_when_it_is_ready():
+    owners = [1] * (SLOTS - 1) + [2]
+    plan = plan_of(1, owners, splits=True)
+    assert (plan.choose(1), plan.waiting()) == (None, [])
+    plan = plan_of(1, owners, splits=True, ready={2: ReadySlots([SLOTS - 1], [])})
+    assert (plan.choose(1), plan.is_awaited(plan.choose(1))) == (SplittingMove(1, 2, 1, (SLOTS - 1,), False), False)
+
+
+def test_move_has_the_kind_of_its_table():
+    assert [type(plan_of(3, splits=splits).choose(1)) for splits in (False, True)] == [Move, SplittingMove]
+
+
+@pytest.mark.parametrize("group", [1, 2])
+def test_no_splitting_move_begins_while_its_source_or_target_is_below_the_level(group):
+    plan = plan_of(1, splits=True, statuses={group: MoveStatus(level=SPLIT_SLOTS_LEVEL - 1)})
+    assert plan.choose(1) is None
+    assert any(each.group == group and "holdfast upgrade" in each.detail for each in plan.waiting())
+
+
+def test_stragglers_follow_to_the_owner_after_all_slots_have_moved_and_free_ones_go_first():
+    free, contended = [slot for slot in range(SLOTS) if TWO[slot] == 2][:2]
+    ready = {1: ReadySlots([free], [contended])}
+    assert plan_of(3, splits=True, ready=ready).choose(1).target == 3
+    plan = plan_of(2, splits=True, ready=ready)
+    assert (plan.choose(1), plan.waiting()) == (SplittingMove(1, 1, 2, (free,), False), [])
+    assert plan_of(2, splits=True, ready={1: ReadySlots([], [contended])}).choose(1).pauses
+    assert plan_of(2, splits=True, ready=ready, statuses={2: None}).choose(1) is None
 
 
 def test_old_claims_keep_a_group_from_giving_up_slots_unless_they_may_be_ended():
@@ -125,3 +156,17 @@ EXPORTED, IMPORTED = MoveStatus(MoveResult(7, (3,))), MoveStatus(MoveResult(7, (
 )
 def test_next_step_follows_from_the_two_groups(source, target, step):
     assert next_step(MOVE, layout_of(1, 2), source, target) == step
+
+
+@pytest.mark.parametrize(
+    ("pauses", "source", "target", "step"),
+    [
+        (True, IDLE, IDLE, PauseNames(7, (3, 4), 250)),
+        (True, replace(IDLE, paused=7, busy=1, pause_left_ms=51), IDLE, None),
+        (True, replace(IDLE, paused=7), IDLE, ExportNames(7, (3, 4), 1, 2)),
+        (False, IDLE, IDLE, ExportNames(7, (3, 4), 1, 2)),
+        (False, IDLE, None, ExportNames(7, (), 1, 2)),
+    ],
+)
+def test_splitting_move_has_its_own_steps_and_pauses_only_if_its_record_says_so(pauses, source, target, step):
+    assert next_step(SplittingMove(7, 1, 2, (3, 4), pauses), layout_of(1, 2), source, target) == step
