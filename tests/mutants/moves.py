@@ -2,12 +2,14 @@
 
 from msgspec.structs import replace
 
-from holdfast_shard.machine.handlers import moves
 from holdfast_shard.machine.handlers.backlog import Backlog
 from holdfast_shard.machine.handlers.dispatch import Dispatcher
-from holdfast_shard.machine.handlers.moves import Moves
 from holdfast_shard.machine.handlers.responses import RETRY
 from holdfast_shard.machine.move_records import MovedCounter
+from holdfast_shard.machine.moves import busy, transfer
+from holdfast_shard.machine.moves.steps import Moves
+from holdfast_shard.machine.moves.transfer import Transfer
+from holdfast_shard.machine.moves.whole_slots import WholeSlotMoves
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import DelegatedHold
 
@@ -15,7 +17,7 @@ from .mutant import Mutant, Promise, Selection, patch
 
 _MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _SIMULATED = Selection(("tests/simulation/test_slot_moves.py",))
-_REAL = {name: getattr(Moves, name) for name in ("_export_marks", "_pause")}
+_APPLY, _EXPORT_MARKS, _PAUSE = Moves.apply, Transfer._export_marks, WholeSlotMoves._pause
 
 
 def _nothing(*_):
@@ -23,34 +25,40 @@ def _nothing(*_):
 
 
 def _pins_unless(is_overlooked):
-    return patch(Moves, "_pins_slot", lambda self, lock: not self._lock_table.is_free(lock) and not is_overlooked(lock))
+    return patch(busy, "_is_busy", lambda lock_table, lock: not lock_table.is_free(lock) and not is_overlooked(lock))
 
 
-def _within(step, owner, name, replacement):
-    """Return a patch that replaces ``owner.name`` only while the method ``step`` of ``Moves`` runs."""
+def within(mover, step, owner, name, replacement):
+    """Return a patch that replaces ``owner.name`` only while the method ``step`` of ``mover`` runs."""
 
     def apply(monkeypatch):
-        real = getattr(Moves, step)
+        real = getattr(mover, step)
 
         def method(self, *arguments):
             with monkeypatch.context() as inner:
                 inner.setattr(owner, name, replacement)
                 return real(self, *arguments)
 
-        monkeypatch.setattr(Moves, step, method)
+        monkeypatch.setattr(mover, step, method)
 
     return apply
 
 
 def _pauses_for_ever(self, step):
-    status = _REAL["_pause"](self, step)
+    status = _PAUSE(self, step)
     self._lock_table.moves.pause = replace(self._lock_table.moves.pause, until=1 << 60)
     return status
 
 
 def _forgets_the_export(self, step):
     self._lock_table.moves.exported = b""
-    return _REAL["_pause"](self, step)
+    return _PAUSE(self, step)
+
+
+def _takes_late_steps(self, payload):
+    state = self._lock_table.moves
+    state.last = replace(state.last, move=0)
+    return _APPLY(self, payload)
 
 
 def _counts_first_tokens(self):
@@ -60,9 +68,9 @@ def _counts_first_tokens(self):
     return [MovedCounter(number, max(tokens)) for number, tokens in sorted(firsts.items()) if tokens]
 
 
-def _marks_with_deadlines(self, slot):
+def _marks_with_deadlines(self, locks):
     clock = self._lock_table.clock
-    marks = _REAL["_export_marks"](self, slot)
+    marks = _EXPORT_MARKS(self, locks)
     return [(order, replace(row, remaining_ms=row.remaining_ms and row.remaining_ms + clock)) for order, row in marks]
 
 
@@ -80,28 +88,29 @@ MUTANTS = (
         _pins_unless(lambda lock: isinstance(lock.held, DelegatedHold)), _SIMULATED,
     ),
     _mutant("a lock delay does not pin its slot", Promise.FULL_TIME, _pins_unless(lambda lock: lock.held is None)),
-    _mutant("a pause does not end by itself", Promise.FREE, patch(Moves, "_pause", _pauses_for_ever)),
-    _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "_is_new", lambda *_: True)),
-    _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_unowned_slot", lambda *_: RETRY)),
+    _mutant("a pause does not end by itself", Promise.FREE, patch(WholeSlotMoves, "_pause", _pauses_for_ever)),
+    _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "apply", _takes_late_steps)),
+    _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_unserved_name", lambda *_: RETRY)),
     _mutant(
         "an export precedes serving claims", Promise.ONE_HOLDER,
-        _within("_export", Backlog, "grant_freed_locks", _nothing),
+        within(WholeSlotMoves, "_export", Backlog, "grant_freed_locks", _nothing),
     ),
-    _mutant("an export is not kept until the next", Promise.KEPT, patch(Moves, "_pause", _forgets_the_export)),
-    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Moves, "_export_counters", lambda _: [])),
+    _mutant("an export is not kept until the next", Promise.KEPT, patch(WholeSlotMoves, "_pause", _forgets_the_export)),
+    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Transfer, "_export_counters", lambda _: [])),
     _mutant(
         "an export's counters omit delegated ranges", Promise.TOKENS_RISE,
-        patch(Moves, "_export_counters", _counts_first_tokens),
+        patch(Transfer, "_export_counters", _counts_first_tokens),
     ),
-    _mutant("marks do not move", Promise.GATE, patch(Moves, "_export_marks", lambda *_: []), _SIMULATED),
+    _mutant("marks do not move", Promise.GATE, patch(Transfer, "_export_marks", lambda *_: []), _SIMULATED),
     _mutant(
-        "marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_export_marks", _marks_with_deadlines),
-        _SIMULATED,
+        "marks move with the source's deadlines", Promise.WINDOW,
+        patch(Transfer, "_export_marks", _marks_with_deadlines), _SIMULATED,
     ),
     _mutant(
-        "exported offers stay listed", Promise.ONE_HOLDER, _within("_drop_slot", LockTable, "_unindex_offer", _nothing),
+        "exported offers stay listed", Promise.ONE_HOLDER,
+        within(Transfer, "_drop_rows", LockTable, "_unindex_offer", _nothing),
     ),
-    _mutant("imported offers wake no claims", Promise.WORK, patch(Moves, "_serve_offers", _nothing)),
-    _mutant("an old share undoes an export", Promise.COUNTED, patch(moves, "version_after_move", lambda _: 0)),
+    _mutant("imported offers wake no claims", Promise.WORK, patch(Transfer, "_serve_offers", _nothing)),
+    _mutant("an old share undoes an export", Promise.COUNTED, patch(transfer, "version_after_move", lambda _: 0)),
     _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "record_legacy_claimer", _nothing)),
 )  # fmt: skip

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from holdfast_common.protocol.messages import SlotTable
 from holdfast_shard.backup import download, restore
 from holdfast_shard.backup import filter as filtering
 from holdfast_shard.backup.restore import Restore
@@ -57,7 +56,7 @@ MUTANTS = (
     _mutant(
         "the slot table has the first version",
         Promise.ANSWERED,
-        patch(restore, "SlotTable", lambda version, groups: SlotTable(1, groups)),
+        patch(Restore, "_newer_table", lambda _, table: replace(table, version=1)),
         _STATE,
     ),
     _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _SIMULATED),

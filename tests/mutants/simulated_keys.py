@@ -14,8 +14,8 @@ from holdfast_router.resp import hashes, renewals
 from holdfast_router.resp.commands import Context
 from holdfast_shard.backup import contents
 from holdfast_shard.machine.handlers import redis_keys
-from holdfast_shard.machine.handlers.moves import Moves
 from holdfast_shard.machine.handlers.redis_keys import RedisKeys
+from holdfast_shard.machine.moves.transfer import Transfer
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import Hold, Lock
 
@@ -100,7 +100,7 @@ MUTANTS = (
         patch(Context, "now_ms", lambda self: int(self.wall_clock() * 1000)),
         "test_members_of_a_sorted_set_outlast_a_jump_of_the_routers_wall_clock",
     ),
-    _mutant("a move drops keys", Promise.KEPT, patch(Moves, "_export_keys", lambda *_: []), _MOVE),
+    _mutant("a move drops keys", Promise.KEPT, patch(Transfer, "_export_keys", lambda *_: []), _MOVE),
     _mutant("a move forgets the TTL", Promise.NOTHING_LEFT, _exported_with(remaining_ms=FOREVER), _MOVE),
     _mutant("a move forgets a revocation", Promise.TOLD, _exported_with(revocation=None), _MOVE),
     _mutant(
