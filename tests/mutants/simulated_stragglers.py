@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from holdfast._client import inspection
 from holdfast.core import watch
+from holdfast.core.watch_merge import Merge
 from holdfast_shard.machine.move_records import ReadySlots
 from holdfast_shard.machine.moves import splitting
 from holdfast_shard.machine.moves.search import StragglerSearch
@@ -82,7 +83,7 @@ MUTANTS = (
     _mutant(
         "a watch reports a name that has moved as free",
         Promise.TOLD_OF_CHANGES,
-        patch(watch.Watch, "on_missing", lambda self, part, name, **_: part.report(watch.LockView(name, 0, 0, []))),
+        patch(Merge, "on_missing", lambda self, part, name, **_: part.report(watch.LockView(name, 0, 0, []))),
         _WATCHES,
     ),
 )

@@ -5,7 +5,7 @@ import itertools
 import json
 import os
 from contextlib import aclosing, asynccontextmanager, nullcontext
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -238,7 +238,7 @@ async def test_redis_holder_needs_no_group_whose_outage_the_router_has_yet_to_no
 ):
     name = f"{straggler[0]}key"
     fresh.take_down(SLOTS_GROUP)
-    monkeypatch.setattr(bulkheads.Lanes, "find_stragglers", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(fresh.router.operations._bulkheads, "_groups", Mock(has_stalled=False))
     async with listening(call.router, call.node.key) as dial, listening(fresh.router, call.node.key) as dial_fresh:
         assert await (await dial()).call(f"SET {name} mine NX PX 30000") == "+OK"
         assert await (await dial_fresh()).call(f"PEXPIRE {name} 60000") == ":1"
