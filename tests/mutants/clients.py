@@ -47,7 +47,7 @@ MUTANTS = (
     ),
     Mutant(
         "a claim does not start over when the slot table changes", Promise.FREE,
-        patch(claims._Routing, "follow_table", lambda self: ([], [])), _MOVES, removes_guard=True,
+        patch(claims._Routing, "follow_moves", lambda *_: ([], [])), _MOVES, removes_guard=True,
     ),
     Mutant(
         "a holder that relies on a lock after its lazy release", Promise.ONE_HOLDER,
