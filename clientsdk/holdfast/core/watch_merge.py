@@ -59,6 +59,14 @@ class Source:
         self.digests: dict[str, bytes] = {}
         """The digest of the last reported state of each lock. A prefix watch drops a lock from here once it is free
         again."""
+        self.has_been_read = False
+        """Whether a read of all the group's watched locks has finished."""
+        self.unconfirmed: set[str] = set()
+        """The locks of the group's initial state that are reported only when they have been read by name."""
+
+    @property
+    def has_initial_state(self) -> bool:
+        return self.has_been_read and not self.unconfirmed
 
     def report(self, view: LockView) -> None:
         """Pass a lock's state on to the watcher, unless it is the one that was last reported."""
@@ -99,10 +107,16 @@ class Merge:
                 other.note_free(name)
         if name in self._lookups:
             self._lookups[name].views[source] = view
-            return
+        else:
+            self._accept(source, view, is_trusted=is_trusted or is_free)
+        if not source.has_been_read and name in self._lookups:
+            source.unconfirmed.add(name)
+
+    def _accept(self, source: Source, view: LockView, *, is_trusted: bool) -> None:
+        name = view.name
         reporter = source if name in source.digests else self._reporter_of(name)
         if reporter is None:
-            is_latest = is_trusted or is_free or self.core.group_of(name).number == source.group
+            is_latest = is_trusted or self.core.group_of(name).number == source.group
         else:
             is_latest = reporter is source and name not in self._contested
         if is_latest:
@@ -155,6 +169,7 @@ class Merge:
         self._contested.discard(name)
         for each in self.sources:  # The list of a group that had the name before may still be on its way.
             each.supersede_scan(name)
+            each.unconfirmed.discard(name)
         source.report(lookup.views.pop(source, view))
         if lookup.views or lookup.is_outdated:
             self.look_up(name)

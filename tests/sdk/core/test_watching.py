@@ -101,6 +101,16 @@ def test_page_of_a_listing_does_not_override_updates_pushed_meanwhile(core: Core
     assert taken(watch) == {"a": [5], "c": [2]}
 
 
+def test_initial_state_waits_for_a_straggler_that_changed_during_the_list(core: Core) -> None:
+    watch, reads = begun(core, "", prefix=True), core.group(1).reads
+    core.group_of = lambda name: SimpleNamespace(number=2, reads=reads, writes=reads)
+    core.tell(held("a", 5))
+    core.answer(0, LockPage([held("a", 5)], ""))
+    assert (taken(watch), watch.unread_groups) == ({}, [1])
+    core.answer(1, held("a", 5))
+    assert (taken(watch), watch.unread_groups) == ({"a": [5]}, [])
+
+
 def test_lock_that_is_missing_when_the_state_is_read_again_is_reported_free(core: Core) -> None:
     watch = begun(core, "", prefix=True)
     core.answer(0, LockPage([held("a", 4), held("b", 3)], ""))
