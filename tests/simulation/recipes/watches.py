@@ -2,7 +2,8 @@
 
 - A watch reports a name's states in their order, and none from before it began. It may skip some.
 - A list reports only states that a name had during the list.
-- Neither leaves out a name that was in use throughout, unless that name has moved and the prefix has no tag.
+- Neither leaves out a name that was in use throughout. Without a tag, they may miss marks and Redis keys that are
+  moving: those that change their group meanwhile, or whose group is not in the client's slot table yet.
 - A list with a tag reports no name twice.
 - After the faults, every watch has reported the present state of all its names.
 """
@@ -49,6 +50,17 @@ class _Version(NamedTuple):
     state: State
     group: int
     """The group that serves the name, or 0 if it is in transit or has not been used."""
+    is_leased: bool = False
+    """Whether it has a holder other than a Redis key, and so cannot move."""
+
+
+class _Start(NamedTuple):
+    """The moment at which a watch or a list began."""
+
+    positions: Counter[str]
+    """The position of each name's latest version."""
+    groups: frozenset[int]
+    """The groups in the client's slot table."""
 
 
 @dataclass(slots=True)
@@ -78,12 +90,14 @@ class Watches(Recipe):
         for name in self.watch.holds:
             if name.startswith(self._targets) and self.watch.group_of(name) == group:
                 versions, is_here = self._versions[name], self.watch.is_in(name, group)
-                version = _Version(_state_in(machine, name), group) if is_here else _Version(versions[-1].state, 0)
+                version = _version_in(machine, group, name) if is_here else _Version(versions[-1].state, 0)
                 if version != versions[-1]:
                     versions.append(version)
 
-    def _positions(self) -> Counter[str]:
-        return Counter({name: len(versions) - 1 for name, versions in self._versions.items()})
+    def _now(self, program: Program) -> _Start:
+        core = program.client._transport.core
+        groups = frozenset(group.number for group in core.all_groups()) if core.ready else frozenset()
+        return _Start(Counter({name: len(versions) - 1 for name, versions in self._versions.items()}), groups)
 
     def _find(self, rule: str, who: str, info: holdfast.LockInfo, first: int) -> int:
         """Return the position of the reported state among the name's versions from ``first`` on."""
@@ -95,12 +109,14 @@ class Watches(Recipe):
         self.watch.violate(rule, f"{who} saw {info.name} as {state}, but it has since been {versions[first:]}")
         return first
 
-    def _check_complete(self, who: str, prefix: str, began: Counter[str], reported: Collection[str]) -> None:
-        for name in sorted(began):
+    def _check_complete(self, who: str, prefix: str, began: _Start, reported: Collection[str]) -> None:
+        for name in sorted(began.positions):
             if name.startswith(prefix) and name not in reported:
-                versions = self._versions[name][began[name] :]
-                is_in_one_group = all(each.group == versions[0].group != 0 for each in versions)
-                if all(each.state != FREE for each in versions) and (is_in_one_group or has_tag(prefix)):
+                versions = self._versions[name][began.positions[name] :]
+                group = versions[0].group
+                is_moving = any(each.group != group for each in versions) or group not in began.groups
+                may_be_missed = is_moving and not has_tag(prefix) and not all(each.is_leased for each in versions)
+                if all(each.state != FREE for each in versions) and not may_be_missed:
                     self.watch.violate(COMPLETE, f"{who} has not seen {name} under {prefix}, which was {versions}")
 
     def _note_straggler(self, name: str, what: str) -> None:
@@ -108,9 +124,9 @@ class Watches(Recipe):
             self.reached(f"straggler {what}")
 
     async def list_prefix(self, program: Program, step: Step) -> None:
-        began, listed = self._positions(), set[str]()
+        began, listed = self._now(program), set[str]()
         async for info in program.client.list(step.name, page=PAGES[step.number]):
-            self._find(TRUE, program.who, info, began[info.name])
+            self._find(TRUE, program.who, info, began.positions[info.name])
             if info.name in listed and has_tag(step.name):
                 self.watch.violate(ONCE, f"{program.who} has seen {info.name} twice")
             listed.add(info.name)
@@ -118,17 +134,19 @@ class Watches(Recipe):
         self._check_complete(program.who, step.name, began, listed)
 
     async def watch_name(self, program: Program, step: Step) -> None:
-        self._start(_Watcher(program, step.name, False, program.client.watch(step.name), self._positions()))
+        self._start(program, step.name, program.client.watch(step.name), is_prefix=False)
 
     async def watch_prefix(self, program: Program, step: Step) -> None:
-        self._start(_Watcher(program, step.name, True, program.client.watch(prefix=step.name), self._positions()))
+        self._start(program, step.name, program.client.watch(prefix=step.name), is_prefix=True)
 
-    def _start(self, watcher: _Watcher) -> None:
+    def _start(self, program: Program, target: str, watching: holdfast.Watching, *, is_prefix: bool) -> None:
+        began = self._now(program)
+        watcher = _Watcher(program, target, is_prefix, watching, began.positions.copy())
         self._watchers.append(watcher)
-        watcher.program.process.spawn(self._follow(watcher), "watcher")
+        program.process.spawn(self._follow(watcher, began), "watcher")
 
-    async def _follow(self, watcher: _Watcher) -> None:
-        who, began = watcher.program.who, watcher.positions.copy()
+    async def _follow(self, watcher: _Watcher, began: _Start) -> None:
+        who, is_complete = watcher.program.who, False
         kind = "name" if not watcher.is_prefix else "tag" if has_tag(watcher.target) else "prefix"
         try:
             async for info in watcher.watching:
@@ -138,9 +156,8 @@ class Watches(Recipe):
                 self._note_straggler(name, f"watched by its {kind}")
                 if len({each.group for each in self._versions[name][before : position + 1]} - {0}) > 1:
                     self.reached(f"{kind} watch followed a move")
-                if began and watcher.is_prefix and watcher.watching.is_complete:
+                if watcher.is_prefix and not is_complete and (is_complete := watcher.watching.is_complete):
                     self._check_complete(who, watcher.target, began, watcher.reported)
-                    began.clear()
         except (*TROUBLE, holdfast.ClientClosed) as error:
             self.world.note(f"the watch of {who} ends with {error!r}")
         self._watchers.remove(watcher)
@@ -161,16 +178,14 @@ class Watches(Recipe):
                 watcher.program.process.spawn(watcher.watching.aclose(), "end of a watch")
 
 
-def _state_in(machine: LockMachine, name: str) -> State:
+def _version_in(machine: LockMachine, group: int, name: str) -> _Version:
     lock = row_of(machine, name)
     if lock is None:
-        return FREE
-    holds = (hold for hold in lock.holders if hold.mode != Mode.CACHE and not machine._lock_table.has_ended(hold))
-    marks = lock.all_marks() if lock.marks else ()
-    return State(
-        frozenset(hold.token for hold in holds),
-        frozenset((MARKS[mark.kind], mark.value) for mark in marks if mark.kind in MARKS),
-    )
+        return _Version(FREE, group)
+    holds = [hold for hold in lock.holders if hold.mode != Mode.CACHE and not machine._lock_table.has_ended(hold)]
+    marks = ((MARKS[mark.kind], mark.value) for mark in (lock.all_marks() if lock.marks else ()) if mark.kind in MARKS)
+    state = State(frozenset(hold.token for hold in holds), frozenset(marks))
+    return _Version(state, group, any(not hold.key_type for hold in holds))
 
 
 def _reported_state(info: holdfast.LockInfo) -> State:
