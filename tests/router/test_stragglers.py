@@ -175,7 +175,8 @@ async def test_http_holder_needs_only_the_group_of_its_lock(call, cut_off, strag
 
 
 async def test_http_batch_renews_a_straggler_together_with_other_locks(call, cut_off, straggler):
-    in_old_slot = next(name for name in map(str, itertools.count()) if call.router.directory.locate(1, name)[0] == OLD)
+    names = (os.urandom(8).hex() for _ in itertools.count())
+    in_old_slot = next(name for name in names if call.router.directory.locate(1, name)[0] == OLD)
     grants = [await call("acquire", Acquire(name=name)) for name in (f"{straggler[0]}a", in_old_slot)]
     async with cut_off.http() as caller:
         for kind in ("renew", "release"):
@@ -279,15 +280,15 @@ async def test_batch_does_not_wait_for_a_straggler_whose_own_group_is_down(fresh
 @pytest.mark.parametrize("order", [None, "", "name", "age"], ids=["http", "admin", "by name", "by age"])
 async def test_each_page_of_a_straggling_tag_may_come_from_a_fresh_router(grown, call, straggler, order):
     tag, _ = straggler
-    names = [f"{tag}pin", *[(await call("acquire", Acquire(name=f"{tag}x{number}"))).name for number in range(3)]]
+    names = [f"{tag}pin", *[(await call("acquire", Acquire(name=f"{tag}x{number}"))).name for number in range(5)]]
     listed, cursor = [], ""
-    for _ in range(2):
-        async with grown.router() as fresh:
+    async with grown.router() as first, grown.router() as second:
+        for router in (first, first, second):  # Only for the second page does a router know the tag's group.
             if order is None:
-                page = await fresh("list_locks", ListLocks(prefix=tag, limit=2, cursor=cursor))
+                page = await router("list_locks", ListLocks(prefix=tag, limit=2, cursor=cursor))
             else:
-                page = await fresh("administer", admin.ListLocks(prefix=tag, limit=2, cursor=cursor, order=order))
-        listed, cursor = listed + [lock.name for lock in page.locks], page.cursor
+                page = await router("administer", admin.ListLocks(prefix=tag, limit=2, cursor=cursor, order=order))
+            listed, cursor = listed + [lock.name for lock in page.locks], page.cursor
     assert listed == names
 
 
