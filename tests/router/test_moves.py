@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -56,6 +57,7 @@ async def test_break_follows_a_name_that_has_moved_but_its_retry_does_not(node, 
     group, slot = router.directory.locate(1, "moving")
     places = itertools.chain([(3 - group, slot)] * 3, itertools.repeat((group, slot)))
     monkeypatch.setattr(lock_admin, "_locate", lambda tenant, name: next(places))
+    monkeypatch.setattr(lock_admin._prior_state_reader, "lock_by_route", AsyncMock(return_value={}))
     caller, request = node.caller(router, request=os.urandom(16)), BreakLock("moving", now=True)
     await operations.acquire(node.caller(router), Acquire(name="moving"))
     await operations.administer(caller, request)
@@ -93,10 +95,9 @@ async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own, 
     async def use_every_name_with(groups):
         shown = await call("administer", SetCluster(groups=groups), node.operator_key)
         async with asyncio.timeout(120):
-            while not shown.settled:
+            while not shown.settled or any(group.slots != group.wanted_slots for group in shown.groups):
                 await asyncio.sleep(0.05)
                 shown = await call("administer", ShowCluster(), node.operator_key)
-        assert all(group.slots == group.wanted_slots for group in shown.groups)
         owners = zip(names, itertools.cycle(sessions))
         grants = [await call("acquire", Acquire(name=name, session=session)) for name, session in owners]
         for at, session in enumerate(sessions):
