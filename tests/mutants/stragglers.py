@@ -26,6 +26,7 @@ from .moves import within
 from .mutant import Mutant, Promise, Selection, patch, patches
 
 _MACHINE = Selection(("tests/shard/machine/handlers/test_stragglers.py",))
+_TENANTS = Selection((f"{_MACHINE.tests[0]}::test_tenants_with_one_hash_are_paused_and_redirected_apart",))
 _MODEL = Selection(("tests/shard/machine/test_model.py::test_machine_matches_reference_on_random_traces",))
 _META = Selection(("tests/shard/machine/meta_state/test_slot_moves.py",))
 _CONTROLLER = Selection(("tests/shard/node/control/test_slot_plan.py", "tests/shard/node/control/test_slot_mover.py"))
@@ -154,7 +155,7 @@ MUTANTS = (
     _mutant("a group below the level moves", Promise.KEPT, patch(SlotPlan, "_lacks_level", _nothing), _CONTROLLER),
     _mutant(
         "tenants share a hash", Promise.APART,
-        patches(*(patch(module, "key_of", hash_of) for module in (ownership, busy, dispatch, splitting))),
+        patches(*(patch(module, "key_of", hash_of) for module in (ownership, busy, dispatch, splitting))), _TENANTS,
     ),
     _mutant("claims outlast their tag's move", Promise.WORK, patch(Backlog, "_end_moved_claims", _nothing), _MODEL),
     _mutant("MOVED has no redirects", Promise.ONCE, patch(LockTable, "redirects", _nothing)),

@@ -70,8 +70,11 @@ class SplittingMoves:
         self._backlog.grant_freed_locks()
         candidates, obstacles = self._select_candidates(step.slots)
         busy = busy_keys(lock_table, candidates)
-        self._search.note_failed_pause(slot for key, slot in ownership.paused.items() if key in busy.get(slot, ()))
-        obstacles.update(dict.fromkeys(self._unchanged_slots(busy), "pinned"))
+        unchanged = self._unchanged_slots(busy)
+        self._search.note_failed_pause(
+            slot for key, slot in ownership.paused.items() if slot in unchanged or key in busy.get(slot, ())
+        )
+        obstacles.update(dict.fromkeys(unchanged, "pinned"))
         export = self._build_export(step, {slot: busy[slot] for slot in candidates if slot not in obstacles}, obstacles)
         for slot in export.slots:
             ownership.set_slot(slot, dict.fromkeys(sorted(busy[slot]), step.source), is_owned=False)

@@ -305,7 +305,7 @@ def twin_of(name: str) -> str:
     return twin
 
 
-def test_tenant_is_neither_paused_nor_redirected_for_another_with_the_same_hash(pool, a, b) -> None:
+def test_tenants_with_one_hash_are_paused_and_redirected_apart(pool, a, b) -> None:
     twin, other = twin_of(FREE), a.client(2)
     a.one.acquire(FREE)
     a.step(PauseNames(1, (SLOT,), 250))
@@ -359,6 +359,19 @@ def test_search_reports_free_stragglers_and_those_that_a_pause_may_free(pool, a)
     assert a.machine.ready_slots(250) == ReadySlots([], [])
     a.one.release(NAME, token)
     assert a.machine.ready_slots(250) == ReadySlots([SLOT], [])
+
+
+def test_pause_of_a_last_slot_has_failed_if_another_name_has_kept_the_slot() -> None:
+    group = Group(slots=(SLOT,))
+    token = group.one.acquire(NAME).token
+    assert group.machine.ready_slots(250) == ReadySlots([], [SLOT])
+    group.step(PauseNames(1, (SLOT,), 250))
+    group.one.release(NAME, token)
+    token = group.one.acquire(FREE).token
+    group.step(ExportNames(1, (SLOT,), 1, 2))
+    assert group.machine.ready_slots(250) == ReadySlots([], [])
+    group.one.release(FREE, token)
+    assert group.machine.ready_slots(250) == ReadySlots([SLOT], [])
 
 
 def test_search_reads_a_bounded_part_in_turn_but_finds_a_freed_straggler_at_once(pool, a, monkeypatch) -> None:
