@@ -1,4 +1,4 @@
-"""Uses locks, sessions, queues, watches and recipes with whichever SDK is imported.
+"""Uses locks, sessions, queues, watches and recipes with whichever SDK is imported, while the test moves slots.
 
 It prints "ready", and "checked" after each line of input. At the end of its input it releases everything and prints
 "done". If anything was lost, it fails with a traceback. The argument is the prefix of all its names.

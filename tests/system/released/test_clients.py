@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
-from holdfast.cluster import LocalCluster, Shape
-from holdfast.errors import Conflict
 from tests.support.agent import AgentProcess
+from tests.support.polling import wait_until
 
 from ..languages.scenario import Program
 from .checkout import LAST_RELEASE, check_out, environment_of
+from .mixed_cluster import Servers
 
 pytestmark = [pytest.mark.long, pytest.mark.suite("test-long")]
 
@@ -38,9 +38,13 @@ def tree(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(shape=Shape(1, 2, 1)) as cluster:
-        yield cluster
+def cluster(tree, tmp_path_factory):
+    """Current servers at the last release's level, where slots move without shutting its clients out."""
+    with closing(Servers(tmp_path_factory.mktemp("servers"), environment_of(tree), node_count=1)) as servers:
+        for name in ("node-1", "router-1", "router-2"):
+            servers.start(name, dict(os.environ))
+        wait_until(servers.is_well, "the cluster to serve", 60)
+        yield servers
 
 
 @pytest.mark.parametrize("modules", [PUBLIC_MODULES, ["holdfast.locust"]], ids=["sdk", "locust"])
@@ -52,9 +56,7 @@ def test_exported_names_are_still_importable(tree, modules):
 
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="the agent needs Linux")
-async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_when_a_change_is_refused(
-    tree, cluster, short_path
-):
+def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_while_slots_move(tree, cluster, short_path):
     old, new = (release | cluster.environment for release in (environment_of(tree), dict(os.environ)))
 
     def through_agent(name, release):
@@ -78,9 +80,7 @@ async def test_sdks_and_agents_keep_locks_queue_places_watches_and_recipes_when_
             for name, each in settings.items()
         }
         assert_all_say("ready")
-        async with cluster.admin() as admin:
-            with pytest.raises(Conflict, match="--refuse-old-clients"):
-                await admin.set_cluster(groups=3)
+        assert cluster.result_of("cluster", "set", "--groups", "3", "--yes")["settled"]
         for resident in residents.values():
             resident.send("")
         assert_all_say("checked")

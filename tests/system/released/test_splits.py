@@ -24,7 +24,7 @@ with holdfast.sync.connect(timeout=20) as client:
     print(all(client.check(lock.name, lock.token) and lock.held for lock in locks), flush=True)
 """
 LOCK = "import holdfast.sync; holdfast.sync.connect().lock('once').acquire().release()"
-SESSION = "import holdfast.sync; holdfast.sync.connect().session().__enter__()"
+SESSION = "import holdfast.sync; holdfast.sync.connect().session().__enter__().lock('once').acquire()"
 
 
 @pytest.mark.long
@@ -64,7 +64,7 @@ def test_old_clients_outlast_the_upgrade_of_a_pinned_pool_and_are_shut_out_only_
         servers.result_of("cluster", "set", "--groups", "1", "--pause", "1ms", "--yes", "--no-wait")
         wait_until(lambda: reasons() == {"pinned"}, "the drain to wait for held locks", 90)
 
-        servers.result_of("upgrade", "--yes")
+        assert servers.run("upgrade", "--yes").returncode == 0
         refused = servers.run("cluster", "set", "--groups", "1", "--yes")
         assert refused.returncode == 1
         assert "of tenant default" in refused.stderr
