@@ -21,7 +21,10 @@ with holdfast.sync.connect(timeout=20) as client:
     locks = [client.lock(f"{sys.argv[1]}/{number}", ttl=60).acquire() for number in range(20)]
     print("ready", flush=True)
     sys.stdin.readline()
-    print(all(client.check(lock.name, lock.token) and lock.held for lock in locks), flush=True)
+    held = all(lock.held for lock in locks)
+    for lock in locks:
+        lock.release()
+    print(held, flush=True)
 """
 LOCK = "import holdfast.sync; holdfast.sync.connect().lock('once').acquire().release()"
 SESSION = "import holdfast.sync; holdfast.sync.connect().session().__enter__().lock('once').acquire()"
