@@ -22,6 +22,8 @@ EXAMPLE_TESTS = (
     "--ignore=tests/system/integration/manual/test_node_form_page.py",  # Its commands were removed.
     # That page is for contributors, and its commands run the release's simulator.
     "--deselect=tests/system/integration/manual/test_readme.py::test_commands_on_testing_page_exist",
+    # Held locks no longer pin slots, and the changelog says to read the stragglers instead of their forecast.
+    "--deselect=tests/system/integration/manual/test_pools_page.py::test_pinned_slots_are_announced_and_delay_only_their_own_change",
     "tests/system/integration/commands/test_pipelines.py::test_ci_job_of_the_guide_deploys_under_the_lock",
     "tests/system/integration/commands/test_tenant_apply.py::test_example_in_the_manual_runs_as_written",
     "tests/system/integration/commands/test_tenant_apply.py::test_own_plan_of_the_manual_sets_its_tenants_and_follows_edits",
