@@ -99,7 +99,7 @@ async def measure(
 def run(name: str, rate: int, options: argparse.Namespace, tables: Tables) -> list[str]:
     """Run a case on a new cluster, and return its problems."""
     with Cluster(shape=CASES[name].shape) as cluster, local_agent(cluster) as (_, agent_url), ExitStack() as workers:
-        for path in options.sdk:
+        for path in () if CASES[name].splits_slots else options.sdk:
             workers.enter_context(released_worker(cluster, path))
         return uvloop.run(measure(name, rate, cluster, agent_url, options, tables))
 

@@ -37,7 +37,7 @@ MOVING = ("moving slots", "paused slots", "exported slots", "imported slots", "m
 DOWN_S = 2.0
 """The time for which a killed node stays down. It is long enough for the others to elect new leaders."""
 POOL_HELD = 50_000
-"""The number of locks that are held while a pool is added. They pin every slot."""
+"""The number of locks that are held while a pool is added."""
 POOL_S_MAX = 10.0
 
 
@@ -50,6 +50,8 @@ class Step(NamedTuple):
 class Case(NamedTuple):
     shape: Shape
     run: Callable[[Stage], Awaitable[None]]
+    splits_slots: bool = False
+    """Whether the case changes the number of groups, after which the pool refuses SDKs of 0.12.0 and earlier."""
 
 
 async def change_replicas(stage: Stage) -> None:
@@ -128,7 +130,6 @@ async def kill_in_meta_group(victim: Victim, stage: Stage) -> None:
 
 async def kill_in_move(victim: Victim, stage: Stage) -> None:
     """Drain and fill the third group in turn, until the victim has been killed at every step."""
-    # The load's long holds are in the first two groups, so they do not keep this one from draining.
     await stage.admin.set_cluster(groups=3)
     for event, groups in zip(MOVING, cycle((2, 3))):
         request = partial(stage.admin.set_cluster, groups=groups)
@@ -169,14 +170,14 @@ CASES = {
     "replace": Case(Shape(nodes=3, groups=4), replace_dead_node),
     "nodes": Case(Shape(nodes=3, groups=4), change_nodes),
     "replicas": Case(Shape(nodes=5, groups=4), change_replicas),
-    "groups": Case(Shape(nodes=3, groups=2), change_groups),
+    "groups": Case(Shape(nodes=3, groups=2), change_groups, splits_slots=True),
     "pool": Case(Shape(nodes=3, groups=2), add_pool),
     "kill-controller": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "controller")),
     "kill-source": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "source")),
     "kill-target": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "target")),
     "kill-meta-leader": Case(Shape(nodes=3, groups=1), partial(kill_in_meta_group, "controller")),
     "kill-meta-target": Case(Shape(nodes=3, groups=1), partial(kill_in_meta_group, "target")),
-    "kill-move-controller": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "controller")),
-    "kill-move-source": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "source")),
-    "kill-move-target": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "target")),
+    "kill-move-controller": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "controller"), splits_slots=True),
+    "kill-move-source": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "source"), splits_slots=True),
+    "kill-move-target": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "target"), splits_slots=True),
 }

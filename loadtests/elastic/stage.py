@@ -139,8 +139,10 @@ class Stage:
         """
         state = await self._poll_until_settled(nodes)
         groups, wanted = state.groups[1:], state.wanted
-        shares = [each.slots for each in groups if each.slots and each.pool in ("", DEFAULT_POOL_NAME)]
-        is_even = len(shares) == wanted.groups and max(shares) - min(shares) <= 1
+        # A drained group may keep one slot for its stragglers.
+        shares = [each.slots for each in groups if each.slots > 1 and each.pool in ("", DEFAULT_POOL_NAME)]
+        kept = sum(each.slots == 1 for each in groups)
+        is_even = len(shares) == wanted.groups and max(shares) - min(shares) <= 1 + kept
         if not (is_even and all(len(each.voters) == wanted.replicas for each in groups)):
             raise CaseFailed(f"the cluster has not settled as wanted: {state}")
         return state

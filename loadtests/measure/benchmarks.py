@@ -94,6 +94,8 @@ ON_REQUEST = {
         f"loadtests.elastic replace nodes replicas groups --second-rate 100 --seconds 20 {RELEASED_SDK}",
         unpack_last_release,
     ),
+    "growth": Benchmark(3, "loadtests.growth"),
+    "growth-faults": Benchmark(4, "loadtests.growth --faults"),
     "restore": Benchmark(4, f"loadtests.restore {RELEASED_SDK}", unpack_last_release),
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"

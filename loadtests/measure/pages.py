@@ -174,7 +174,7 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "overload": (["overload"], overload_text),
     "features": (["features"], features_text),
     "speed": (["interfaces"], speed_text),
-    "growth": planned(capacity.growth_table),
+    "load-levels": planned(capacity.growth_table),
     "group-counts": planned(capacity.group_table),
     "evidence": ([STEADY, CHECK], capacity.evidence_text),
     "million": extrapolated(capacity.million_table, capacity.FLEET, capacity.AGENT),

@@ -33,12 +33,16 @@ class RedisClient:
     async def release(self, name: str, token: int, lock_id: str) -> None:
         await self._call(b":1", "EVAL", RELEASE_SCRIPT, "1", name, lock_id)
 
+    async def token(self, name: str, lock_id: str) -> int:
+        return int((await self._call(b":", "HOLDFAST.TOKEN", name, lock_id))[1:])
+
     async def close(self) -> None:
         if self._stream is not None:
             self._stream[1].close()
             self._stream = None
 
-    async def _call(self, expected: bytes, *words: str) -> None:
+    async def _call(self, expected: bytes, *words: str) -> bytes:
+        """Send a command, and return its reply, which must start with ``expected``."""
         if self._stream is None or self._stream[1].is_closing():
             self._stream = await asyncio.open_connection(*self._address)
             await self._call(b"+OK", "AUTH", self._key)
@@ -49,9 +53,10 @@ class RedisClient:
         except asyncio.CancelledError:
             await self.close()
             raise
-        if reply != expected:
+        if not reply.startswith(expected):
             if not reply.startswith(b"-TRYAGAIN"):
                 await self.close()
             delay = re.search(rb"try again in (\d+) ms", reply)
             code = "overloaded" if reply.startswith(b"-TRYAGAIN") else "failed"
             raise RequestFailed(code, reply.decode(), int(delay[1]) if delay else 0)
+        return reply
