@@ -36,7 +36,7 @@ from loadtests.harness.tables import numbers, show, table_of
 
 from . import faults, progress
 from .cycles import Call, running_cycles
-from .progress import TIMEOUT_S
+from .progress import CALL_S, TIMEOUT_S
 
 SHAPE = Shape(nodes=3, groups=2, replicas=3)
 HELD_TTL_S = 60.0
@@ -83,7 +83,7 @@ class Run:
     async def run(self, quiet_s: float, growth_fault: Fault | None, drain_fault: Fault | None) -> None:
         began = time.monotonic()
         await asyncio.sleep(quiet_s)
-        self.phases.append(Phase("no change", began, time.monotonic(), 0))
+        self._record(Phase("no change", began, time.monotonic(), 0))
         await self._change("2 to 8 groups", 8, growth_fault)
         await self._hold(self._total - self._first)
         await self._change("8 to 4 groups", 4, drain_fault)
@@ -91,12 +91,16 @@ class Run:
         if lost := await faults.offer_all(self._client, self.offers):
             self.problems.append(f"{lost:,} offers were lost")
 
+    def _record(self, phase: Phase) -> None:
+        self.phases.append(phase)
+        print(f"{phase.title}: {phase.ended - phase.began:.1f} s", file=sys.stderr)
+
     async def _hold(self, count: int) -> None:
         self._holders.append(await asyncio.to_thread(Holders, self._cluster, count, HELD_TTL_S, first=self._held))
         self._held += count
-        for name in held_names(self._held, self._total // SAMPLED):
-            if name not in self._tokens:
-                self._tokens[name] = (await self._client.get(name)).holders[0].token
+        names = [name for name in held_names(self._held, self._total // SAMPLED) if name not in self._tokens]
+        for info in await asyncio.gather(*map(self._client.get, names)):
+            self._tokens[info.name] = info.holders[0].token
 
     async def _change(self, title: str, groups: int, fault: Fault | None) -> None:
         before, began = await self._admin.cluster(), time.monotonic()
@@ -107,17 +111,19 @@ class Run:
         shares_s = time.monotonic() - began
         stragglers = await progress.await_settled(self._admin)
         ended = time.monotonic()
-        self.phases.append(Phase(title, began, ended, stragglers, shares_s, ended - began))
+        self._record(Phase(title, began, ended, stragglers, shares_s, ended - began))
         await self._check_held(title)
 
     async def _check_held(self, title: str) -> None:
         if lost := self._held - sum([part.held async for part in self._client.sessions()]):
             self.problems.append(f"{title}: the groups lack {lost:,} of the held locks")
-        for name, token in self._tokens.items():
-            if not await self._client.check(name, token):
-                self.problems.append(f"{title}: {name} was lost")
-            elif await self._client.try_lock(name):
-                self.problems.append(f"{title}: {name} was granted twice")
+        await asyncio.gather(*(self._check_exclusive(title, name) for name in self._tokens))
+
+    async def _check_exclusive(self, title: str, name: str) -> None:
+        if not await self._client.check(name, self._tokens[name]):
+            self.problems.append(f"{title}: {name} was lost")
+        elif await self._client.try_lock(name):
+            self.problems.append(f"{title}: {name} was granted twice")
 
     async def _release(self) -> None:
         """Release the held locks, and wait until all stragglers have followed their slots."""
@@ -126,11 +132,13 @@ class Run:
             self.problems.append(f"the holders have lost {lost:,} locks")
         await progress.await_stragglers(self._admin)
         ended = time.monotonic()
-        self.phases.append(Phase("release all locks", began, ended, 0, settled_s=ended - began))
-        for name, token in self._tokens.items():
-            async with self._client.lock(name, wait=TIMEOUT_S) as lock:
-                if lock.token <= token:
-                    self.problems.append(f"the token of {name} has not risen")
+        self._record(Phase("release all locks", began, ended, 0, settled_s=ended - began))
+        await asyncio.gather(*map(self._check_next_token, self._tokens))
+
+    async def _check_next_token(self, name: str) -> None:
+        async with self._client.lock(name, wait=TIMEOUT_S) as lock:
+            if lock.token <= self._tokens[name]:
+                self.problems.append(f"the token of {name} has not risen")
 
 
 def table_of_phases(title: str, phases: list[Phase], calls: list[Call]) -> Table:
@@ -150,7 +158,7 @@ def table_of_phases(title: str, phases: list[Phase], calls: list[Call]) -> Table
 
 
 async def measure(cluster: LocalCluster, agent_url: str, backup: Path, options: argparse.Namespace) -> Run:
-    async with cluster.admin() as admin, holdfast.connect(cluster.url, cluster.api_key, timeout=TIMEOUT_S) as client:
+    async with cluster.admin() as admin, holdfast.connect(cluster.url, cluster.api_key, timeout=CALL_S) as client:
         run = Run(cluster, admin, client, options.held)
         await run.prepare()
         async with running_cycles(cluster, agent_url, options.rate, repeats=options.faults) as cycles:

@@ -13,7 +13,7 @@ from loadtests.harness.workers import RunFailed
 from loadtests.restore import OFFERS_PER_CALL, run_command
 from tests.support.restoring import RestoredCluster
 
-from .progress import TIMEOUT_S, await_state
+from .progress import CALL_S, TIMEOUT_S, await_state
 
 
 async def await_moves(admin: Admin, before: ClusterInfo, part: float) -> ClusterInfo:
@@ -53,7 +53,7 @@ def offers_missing_from(backup: Path, names: list[str], operator_key: str, api_k
     """Restore the backup, and return how many of the offers it lacks."""
 
     async def count(url: str) -> int:
-        async with holdfast.connect(url, api_key, timeout=TIMEOUT_S) as client:
+        async with holdfast.connect(url, api_key, timeout=CALL_S) as client:
             return await offer_all(client, names)
 
     with RestoredCluster(backup, backup.with_name("restored"), operator_key=operator_key, api_key=api_key) as cluster:

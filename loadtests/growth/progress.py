@@ -18,6 +18,8 @@ from holdfast_shard.formation import BUILT_IN_TENANT
 from loadtests.harness.workers import RunFailed
 
 TIMEOUT_S = 180.0
+CALL_S = 60.0
+"""The timeout of the calls that prepare and check a run."""
 POLL_S = 0.2
 TOLERANCE = 0.2
 """The part of an even share by which a group may miss its own."""
