@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import os
 import sys
 import tempfile
 import time
@@ -189,6 +190,7 @@ def parse_options(arguments: list[str] | None) -> argparse.Namespace:
 
 def main(arguments: list[str] | None = None) -> int:
     options = parse_options(arguments)
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # This process has a gRPC client, and forks only to start programs.
     with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
         backup = Path(directory, "cluster.backup")
         with LocalCluster(shape=SHAPE) as cluster, local_agent(cluster) as (_, agent_url):

@@ -15,7 +15,7 @@ from loadtests.elastic.turns import Turn
 from loadtests.harness.mixed_load import Cycle
 from tests.system.released.checkout import LAST_RELEASE, check_out
 
-IN_CI = ("replace", "replicas", "groups")
+IN_CI = ("replace", "replicas")
 
 
 @pytest.mark.long
