@@ -134,14 +134,14 @@ def _spaced(seed: int) -> Plan:
 
 KINDS = {
     "locks": Kind(_locks, 16, 0.7),
-    "releases": Kind(_releases, 6, 1.6),
+    "releases": Kind(_releases, 6, 3.5),
     "recipes": Kind(_recipes, 10, 1.0),
     "keys": Kind(_keys, 7, 1.1),
     "quotas": Kind(_quotas, 4, 1.1),
     "pools": Kind(_pools, 5, 1.3),
     "zones": Kind(_zones, 7, 0.9),
     "changes": Kind(_changes, 12, 1.8),
-    "groups": Kind(_groups, 8, 2.0),
+    "groups": Kind(_groups, 8, 4.0),
     "restores": Kind(_restores, 4, 1.7),
     "outages": Kind(_outages, 4, 5.5),
     "foundings": Kind(_foundings, 2, 0.4),

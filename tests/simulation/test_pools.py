@@ -43,9 +43,9 @@ def test_pool_grows_and_drains_without_an_error_while_the_default_pool_does_the_
     )
     changes = tuple(
         Change(at, "set_groups", groups, pool)
-        for at, pool, groups in ((1.2, 1, 2), (1.2, 0, 1), (2.5, 1, 1), (2.5, 0, 3))
+        for at, pool, groups in ((1.2, 1, 2), (1.2, 0, 1), (3.5, 1, 1), (3.5, 0, 3))
     )
-    shape = {"pools": (Pool(0.5, 1),), "narrow": True, "occupants": (_OCCUPANT,), "lasts_s": 4.0}
+    shape = {"pools": (Pool(0.5, 1),), "narrow": True, "occupants": (_OCCUPANT,), "lasts_s": 5.0}
     counts = _check(clients=clients, changes=changes, reaches=("name moved", "session ended over HTTP"), **shape)
     assert [what for what in counts if what.startswith("outcome")] == []
 
