@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_common.protocol.errors import BadMessage, Forbidden, InvalidName, Moved, Rejected, TooLarge
+from holdfast_common.protocol.errors import BadMessage, Forbidden, InvalidName, Rejected, TooLarge
 from holdfast_common.protocol.frames import Kind, OperationBatch, Options, decode_group_request, encode
 from holdfast_common.protocol.limits import OPERATIONS_PER_BATCH_MAX, SLOTS
 from holdfast_common.protocol.messages import Msg, SlotTable, WatchRequest
@@ -153,7 +153,7 @@ def test_operator_may_not_use_lock_operations() -> None:
         assert refused(Principal(0, "key", KeyRole.ADMIN), kind)
 
 
-def test_watch_is_checked_for_valid_name_group_and_permission() -> None:
+def test_watch_is_checked_for_valid_name_and_permission_but_not_for_its_group() -> None:
     groups = [1] * SLOTS
     groups[slot_of(1, "theirs")] = 2
     table = RequestChecker(SlotTable(1, struct.pack(f"<{SLOTS}H", *groups)))
@@ -166,7 +166,7 @@ def test_watch_is_checked_for_valid_name_group_and_permission() -> None:
             return type(error)
         return None
 
-    assert [code(CALLER, name) for name in ("mine", "theirs", "", "\n")] == [None, Moved, InvalidName, InvalidName]
+    assert [code(CALLER, name) for name in ("mine", "theirs", "", "\n")] == [None, None, InvalidName, InvalidName]
     assert [code(CALLER, name, True) for name in ("theirs", "", "\n")] == [None, None, InvalidName]
     assert [code(narrow, name, True) for name in ("orders/", "orders", "")] == [None, Forbidden, Forbidden]
     assert [code(narrow, name) for name in ("orders/1", "mine")] == [None, Forbidden]
