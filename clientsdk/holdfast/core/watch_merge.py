@@ -19,7 +19,7 @@ from holdfast_common.protocol.errors import Throttled
 from holdfast_common.protocol.frames import Kind, LockView, Status
 from holdfast_common.protocol.stable_state import stable_state
 
-from .call import Call
+from .call import LocatingRead
 from .client import ClientCore
 from .refusals import refusal
 from .runtime import RETRY_MS_MAX
@@ -90,8 +90,11 @@ class Merge:
         """The callback for an error, or None once the watch has ended."""
         self.sources: list[Source] = []
         self._lookups: dict[str, _Lookup] = {}
-        self._contested: set[str] = set()
-        """The names that two groups have reported in the same state, so that it is unknown which is the later."""
+        self._contested: dict[str, Source] = {}
+        """The names that two groups have reported in the same state, each with the first. Until that group says that
+        the name has left it, it is unknown which report is the later."""
+        self._departed: set[str] = set()
+        """The names that their reporters have given up, and that no group has reported since."""
 
     def close(self) -> None:
         """Stop reading, and break the reference cycles."""
@@ -108,6 +111,9 @@ class Merge:
         if name in self._lookups:
             self._lookups[name].views[source] = view
         else:
+            if is_trusted and self._reporter_of(name) is None:
+                # An outdated redirect would make the watch believe late reports of the name's earlier group.
+                self.core.expect(name, self.core.group(source.group))
             self._accept(source, view, is_trusted=is_trusted or is_free)
         if not source.has_been_read and name in self._lookups:
             source.unconfirmed.add(name)
@@ -120,12 +126,16 @@ class Merge:
         else:
             is_latest = reporter is source and name not in self._contested
         if is_latest:
+            self._departed.discard(name)
             source.report(view)
         elif reporter is None or digest_of(view) != reporter.digests[name]:
             self.look_up(name)
         elif reporter is not source:
             source.digests[name] = reporter.digests.pop(name)
-            self._contested.add(name)
+            if name in self._departed:
+                self._departed.remove(name)
+            else:
+                self._contested[name] = reporter
 
     def _reporter_of(self, name: str) -> Source | None:
         for source in self.sources:
@@ -136,14 +146,24 @@ class Merge:
     def on_missing(self, source: Source, name: str, *, has_left: bool) -> None:
         """Handle a lock that a group does not list, or has given up. Unless it could move as it was, it is free."""
         digest = source.digests.get(name)
+        if has_left and self._contested.get(name) is source:
+            del self._contested[name]
         if name in self._lookups:
             self._lookups[name].is_outdated = True
         elif digest is not None and len(digest) > _DIGEST_BYTES:
+            if has_left:
+                self._departed.add(name)
             self.core.after(ARRIVAL_MS, partial(self._look_up_unless_arrived, source, name, digest))
         elif digest is not None and has_left:
             self.look_up(name)
         elif digest is not None:
             self.on_view(source, LockView(name, 0, 0, []), is_trusted=False)
+
+    def on_gap(self, source: Source) -> None:
+        """Handle the news that reports of a group may have been lost. Its earlier ones no longer beat a lookup."""
+        for lookup in self._lookups.values():
+            lookup.views.pop(source, None)
+            lookup.is_outdated = True
 
     def _look_up_unless_arrived(self, source: Source, name: str, digest: bytes) -> None:
         if source.digests.get(name) is digest and not self.core.closing:
@@ -156,17 +176,18 @@ class Merge:
             self._lookups[name] = _Lookup(self, name)
             self._lookups[name].issue()
 
-    def on_lookup(self, view: LockView) -> None:
+    def on_lookup(self, view: LockView, group: int) -> None:
         """Report a lock that was read by name. As in a scan, what its group has sent during the read wins."""
         name = view.name
         lookup = self._lookups.pop(name, None)
         if lookup is None:
             return
-        number, reporter = self.core.group_of(name).number, self._reporter_of(name)
-        source = next((each for each in self.sources if each.group == number), self.sources[0])
+        reporter = self._reporter_of(name)
+        source = next((each for each in self.sources if each.group == group), self.sources[0])
         if reporter is not None:
             source.digests[name] = reporter.digests.pop(name)
-        self._contested.discard(name)
+        self._contested.pop(name, None)
+        self._departed.discard(name)
         for each in self.sources:  # The list of a group that had the name before may still be on its way.
             each.supersede_scan(name)
             each.unconfirmed.discard(name)
@@ -187,15 +208,15 @@ class _Lookup:
 
     def issue(self) -> None:
         if self._merge.on_error is not None:
-            Call(self._merge.core, self, int(Kind.GET), self._name)
+            LocatingRead(self._merge.core, self, int(Kind.GET), self._name)
 
     def done(self) -> bool:
         return False
 
     def set_result(self, result: tuple[int, int, Any], /) -> None:
-        status, _, detail = result
+        status, group, detail = result
         if status == Status.OK:
-            self._merge.on_lookup(msgspec.convert(detail, LockView))
+            self._merge.on_lookup(msgspec.convert(detail, LockView), group)
         else:
             self.set_exception(refusal(status, detail, self._name, None))
 
