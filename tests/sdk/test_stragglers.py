@@ -59,6 +59,47 @@ def reads(service):
 # Holders.
 
 
+async def test_throttled_client_renews_a_straggler_while_the_slots_group_is_down(service):
+    def refuse(group, kinds):
+        if group == NEW:
+            return Refusal(Code.UNAVAILABLE, "no leader")
+        return Refusal(Code.THROTTLED, "rate", 1000) if Kind.CHECK in kinds else None
+
+    async with fresh_client(service) as holder:
+        lock = await holder.lock(A).acquire()
+        service.move(A, NEW)
+        service.refuse = refuse
+        async with fresh_client(service) as client:
+            assert await client.renew(lock.id, 60) > 59
+            service.refuse = lambda *_: None
+
+
+async def test_write_that_is_stuck_in_the_slots_group_does_not_block_the_holder(service):
+    other = name_in(2, "jobs/other")
+    async with fresh_client(service) as client:
+        await client.offer(A)
+        claim = await client.claim_any([A]).acquire()
+        await move(service, A, NEW, client)
+        await move(service, other, NEW, client)
+        await client.offer(other)  # The client registers in the new group.
+        service.refuse = lambda group, _: Refusal(Code.OUTCOME_UNKNOWN, "leader lost") if group == NEW else None
+        with pytest.raises(holdfast.OutcomeUnknown):
+            await client.offer(A)
+        await claim.done()
+        service.refuse = lambda *_: None
+    assert service.count(1, Kind.FINISH) == 1
+
+
+async def test_search_that_has_found_nothing_is_not_repeated_for_each_call(service):
+    async with holdfast.connect(service.url, KEY, timeout=0.2) as client:
+        await client.get(name_in(2, "other"))
+        service.take_down(1)
+        for _ in range(3):
+            with pytest.raises(holdfast.Unavailable):
+                await client.get(A)
+        assert service.count(2, Kind.CHECK) == 1
+
+
 @pytest.fixture(params=["slot's group is down", "slot is between two groups"])
 def cut_off(request, service):
     """A function after which the group ``NEW`` does not say where the straggler ``A`` is."""
@@ -342,3 +383,76 @@ async def test_watch_never_shows_a_mark_as_gone_that_follows_its_slot(service, c
         assert (info.name, info.held, len(info.marks)) == (TWO, True, 1)
     await other.withdraw(TWO)
     await until_shows(watch, name=TWO, held=False, marks=())
+
+
+def delay_operations(service, connection, group):
+    """Hold back a connection's operations for a group. Return the function that lets them pass."""
+    apply, delayed = service._operations, []
+    service._operations = lambda *each: (
+        delayed.append(each) if (each[0], each[2]) == (connection, group) else apply(*each)
+    )
+
+    def resume():
+        service._operations = apply
+        for each in delayed:
+            apply(*each)
+
+    return resume, delayed
+
+
+@pytest.mark.parametrize("event", ["lost push", "dropped redirect"])
+async def test_election_during_the_lookup_of_a_straggler_does_not_make_it_look_free(service, event):
+    async with fresh_client(service) as other, fresh_client(service) as client:
+        await other.lock(TWO).acquire()
+        held = {}
+
+        async def follow():
+            async for state in client.watch(prefix="{"):
+                held[state.name] = state.held
+
+        watching = asyncio.create_task(follow())
+        await until(lambda: TWO in held)
+        [(connection, _)] = service.leaders[1].asked
+        await move(service, A, NEW, client, other)
+        client._transport.core.on_group_failed(1)  # The watch must look the next name up.
+        resume, delayed = delay_operations(service, connection, 1)
+        lock = await other.lock(ONE).acquire()
+        await until(lambda: delayed)
+        if event == "lost push":
+            await lock.release()
+            tell, service._tell_watchers = service._tell_watchers, lambda leader: None
+            await other.lock(ONE).acquire()
+            service.leaders[1].watches.take_notices(service.leaders[1].term, lambda _: True)
+            service._tell_watchers = tell
+            service.elect(1)
+            await until(lambda: len(delayed) > 1)
+        else:
+            client._transport.core.on_group_failed(1)
+        resume()
+        await until(lambda: held.get(ONE))
+        lists = service.count(NEW, Kind.LIST)
+        service.elect(NEW)
+        await until(lambda: service.count(NEW, Kind.LIST) > lists)
+        await client.get(name_in(2, "other"))
+        assert held[ONE]
+        watching.cancel()
+
+
+async def test_watch_needs_no_reads_for_offers_that_have_moved_unchanged(service):
+    names = [f"{TAG}{number}" for number in range(20)]
+    async with fresh_client(service) as other, fresh_client(service) as client:
+        await move(service, name_in(2, "other"), NEW, client, other)
+        await other.offer(*names)
+        marked = {}
+
+        async def follow():
+            async for state in client.watch(prefix="{"):
+                marked[state.name] = bool(state.marks)
+
+        watching = asyncio.create_task(follow())
+        await until(lambda: len(marked) == len(names))
+        await move(service, A, NEW, client, other)
+        await other.withdraw(*names)
+        await until(lambda: not any(marked.values()))
+        assert Kind.GET not in service.kinds()
+        watching.cancel()

@@ -5,12 +5,15 @@ A redirect is only a hint. Each group decides by its own log what it serves, so 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final
 
 from holdfast_common.protocol.redirects import SLOT_OWNER
 
 GENERATION_MS: Final = 600_000.0
 """The least time for which an unused redirect is kept. It is dropped within twice that time."""
+MISS_MS: Final = 3000.0
+"""The time for which a search that has found nothing is not repeated."""
 
 
 class _Target:
@@ -30,6 +33,7 @@ class Redirects:
         self._older: dict[int, _Target] = {}
         self._targets: dict[int, _Target] = {}
         self._aged_ms = 0.0
+        self._missed_ms: OrderedDict[int, float] = OrderedDict()
 
     def group_of(self, hashed: int) -> int:
         """Return the number of the hash's group, or ``SLOT_OWNER``."""
@@ -46,6 +50,16 @@ class Redirects:
         else:
             self._recent[hashed] = self._targets.setdefault(group, _Target(group))
         return group != before
+
+    def note_miss(self, hashed: int, now_ms: float) -> None:
+        self._missed_ms.pop(hashed, None)
+        self._missed_ms[hashed] = now_ms
+
+    def was_missed(self, hashed: int, now_ms: float) -> bool:
+        """Return whether a recent search has found the hash in none of the groups that it asked."""
+        while self._missed_ms and next(iter(self._missed_ms.values())) <= now_ms - MISS_MS:
+            self._missed_ms.popitem(last=False)
+        return hashed in self._missed_ms
 
     def forget_group(self, group: int) -> bool:
         """Drop the redirects to a group, and return whether there may have been any."""

@@ -7,10 +7,12 @@ unfinished move of the slot, would keep a healthy holder from renewing, checking
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.frames import Kind, Status
+from holdfast_common.protocol.names import hash_of
 from holdfast_common.protocol.redirects import redirects_in
 
 from .client import ClientCore
@@ -47,6 +49,8 @@ class Search:
         """Whether ``token`` holds the lock in the group that was found."""
         self.is_conclusive = True
         """Whether every group that has ended its part has said where the name is."""
+        if core.redirects.was_missed(hash_of(core.tenant, name), core.clock()):
+            groups, self.is_conclusive = [], False
         self._pending = len(groups)
         for group in groups:
             self._probe(group, token)
@@ -71,6 +75,8 @@ class Search:
             self._core.expect(self._name, group)
         elif not is_redirected:
             self.is_conclusive = False
+        if self.found is None and not self._pending and self.is_conclusive:
+            self._core.redirects.note_miss(hash_of(self._core.tenant, self._name), self._core.clock())
         if self.found is not None or not self._pending:
             self._on_end(self)
 
@@ -86,6 +92,20 @@ class _Probe(StandaloneCaller):
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
         self._search.on_probe(self._group, self._token, None, None)
+
+
+class _RenewalProbe(StandaloneCaller):
+    def __init__(self, on_found: Callable[[], None]) -> None:
+        self._on_found = on_found
+
+    def on_response(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None:
+        if status in (Status.OK, Status.NOT_HELD, Status.CHANGED):
+            self._on_found()
+
+    def on_error(self, kind: int, error: HoldfastError) -> None:
+        """Do nothing, because the search goes on."""
 
 
 class Request(Protocol):
@@ -110,7 +130,18 @@ class Seeker:
     ended the hold before the name moved, and only that attempt's response tells.
     """
 
-    def __init__(self, core: ClientCore, request: Request, name: str, token: int, *, ends_hold: bool) -> None:
+    def __init__(
+        self,
+        core: ClientCore,
+        request: Request,
+        name: str,
+        token: int,
+        *,
+        ends_hold: bool,
+        renewal_ms: int | None = None,
+    ) -> None:
+        self._renewal_ms = renewal_ms
+        """The TTL of the request, if it is a renewal."""
         self._core, self._request, self._name, self._token, self._ends_hold = core, request, name, token, ends_hold
         self._check_later()
 
@@ -127,8 +158,22 @@ class Seeker:
         if self._core.connected and (self._request.was_moved or is_silent(group)):
             others = [each for each in self._core.all_groups() if each is not group]
             Search(self._core, self._name, self._token, others, self._on_search_end)
+            if self._renewal_ms is not None:
+                self._core.after(patience_ms(group), partial(self._renew_if_throttled, others))
         else:
             self._check_later()
+
+    def _renew_if_throttled(self, groups: list[GroupClient]) -> None:
+        """Ask with the renewal itself where the tenant's rate has delayed the search. It never delays a renewal."""
+        for group in groups:
+            if self._request.asked_group not in (None, group) and group.reads.throttled_until_ms:
+                probe = _RenewalProbe(partial(self._on_renewed, group))
+                group.writes.call(probe, Kind.RENEW.value, self._name, 0, self._token, self._renewal_ms or 0)
+
+    def _on_renewed(self, group: GroupClient) -> None:
+        self._core.expect(self._name, group)
+        if self._request.asked_group not in (None, group):
+            self._request.start_again()
 
     def _on_search_end(self, search: Search) -> None:
         if search.found is None:
