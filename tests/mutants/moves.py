@@ -61,7 +61,7 @@ def _takes_late_steps(self, payload):
     return _APPLY(self, payload)
 
 
-def _counts_first_tokens(self):
+def _counts_first_tokens(self, numbers):
     """Export the first token of the last hold, instead of the end of its range."""
     tenants = self._lock_table.tenants
     firsts = {number: [ended[1] for ended in tenant.stats.ended_holds()] for number, tenant in tenants.items()}
@@ -96,7 +96,7 @@ MUTANTS = (
         within(WholeSlotMoves, "_export", Backlog, "grant_freed_locks", _nothing),
     ),
     _mutant("an export is not kept until the next", Promise.KEPT, patch(WholeSlotMoves, "_pause", _forgets_the_export)),
-    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Transfer, "_export_counters", lambda _: [])),
+    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Transfer, "_export_counters", lambda *_: [])),
     _mutant(
         "an export's counters omit delegated ranges", Promise.TOKENS_RISE,
         patch(Transfer, "_export_counters", _counts_first_tokens),

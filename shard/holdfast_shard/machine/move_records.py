@@ -86,6 +86,12 @@ class MovedRequest(_Tagged, frozen=True, tag=2):
     status: Annotated[int, Meta(ge=0, le=255)] | None
 
 
+class MovedHashedRequest(MovedRequest, frozen=True, tag=6):
+    """A record that has the hash of its lock name (level 11 and later). Only :class:`ImportNames` has such rows."""
+
+    name_hash: Annotated[int, Meta(ge=0, lt=1 << 32)]
+
+
 class MovedKey(_Tagged, frozen=True, tag=3):
     """The key of a Redis client."""
 
@@ -102,7 +108,7 @@ class MovedKey(_Tagged, frozen=True, tag=3):
     """The reason and text with which the key was revoked."""
 
 
-MovedRow = MovedCounter | MovedMark | MovedJob | MovedTimedJob | MovedRequest | MovedKey
+MovedRow = MovedCounter | MovedMark | MovedJob | MovedTimedJob | MovedRequest | MovedHashedRequest | MovedKey
 
 
 class PauseSlots(_Tagged, frozen=True, tag="pause"):

@@ -600,7 +600,7 @@ class Book:
         )  # fmt: skip
         self.add_hold(hold)
         lease.change += 1
-        deadline = lease.deadline - waiter.asked
+        deadline = lease.deadline - (self.clock if waiter.request and self.level >= 11 else waiter.asked)
         self.tell(EventKind.GRANTED, lease, waiter.seq, name[1], hold.token, deadline)
         return hold
 

@@ -209,7 +209,7 @@ class Reads:
                 hold.name[1],
                 hold.token,
                 hold.seq,
-                book.ends(hold) - hold.asked,
+                self._deadline(hold),
                 self._holder(hold)[10],
                 hold.last_token,
                 hold.answer_until != 0,
@@ -227,17 +227,21 @@ class Reads:
         forgotten = lease.forgotten if lease.session and book.level >= 5 else None
         return [lease.change, lease.dead or lease.revoked, held, waiting, lost, lease.text, opened_by, forgotten]
 
+    def _deadline(self, hold: Hold) -> int:
+        book = self._book
+        return book.ends(hold) - (book.clock if hold.why != "free" and book.level >= 11 else hold.asked)
+
     def _ticket(self, client: Client, asked: Asked) -> list[object]:
         book, seq = self._book, asked.token
         lease = book.lease(client, asked.lease or seq)
         if lease is not None and not lease.dead:
             for waiter in book.waiters_of(lease):
                 if waiter.seq == seq:
-                    deadline = lease.deadline - waiter.asked
+                    deadline = lease.deadline - (book.clock if waiter.request and book.level >= 11 else waiter.asked)
                     return [seq, int(Status.QUEUED), 0, deadline, 0, asked.name, lease.number, False]
             for hold in book.holds_of(lease):
                 if hold.seq == seq and not book.is_over(hold):
-                    deadline, leaving = book.ends(hold) - hold.asked, self._holder(hold)[10]
+                    deadline, leaving = self._deadline(hold), self._holder(hold)[10]
                     recalled = hold.answer_until != 0
                     return [seq, int(Status.OK), hold.token, deadline, leaving, hold.name[1], lease.number, recalled]
         known = [row for number in (seq, asked.lease) for row in client.ended if row[1] == number]

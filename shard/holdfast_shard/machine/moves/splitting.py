@@ -76,11 +76,12 @@ class SplittingMoves:
         )
         obstacles.update(dict.fromkeys(unchanged, "pinned"))
         export = self._build_export(step, {slot: busy[slot] for slot in candidates if slot not in obstacles}, obstacles)
+        affected = self._transfer.tenants_in(export.slots) if export.slots else ()
         for slot in export.slots:
             ownership.set_slot(slot, dict.fromkeys(sorted(busy[slot]), step.source), is_owned=False)
         self._transfer.give_up(export, obstacles)
         # Nothing else would tell a claim that waits under a tag that the tag has left.
-        for tenant in sorted(lock_table.locks_by_slot[CLAIM_POOL_SLOT]) if export.slots else ():
+        for tenant in sorted(lock_table.locks_by_slot[CLAIM_POOL_SLOT].keys() & affected):
             lock_table.work_budget.defer(tenant, (END_MOVED_CLAIMS, 0, ""))
         return Status.OK
 

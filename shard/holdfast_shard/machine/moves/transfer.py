@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Container, Iterable
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
@@ -15,8 +15,10 @@ from holdfast_shard.machine.handlers.redis_keys import RedisKeys
 from holdfast_shard.machine.handlers.responses import name_error
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import (
+    ImportNames,
     ImportSlots,
     MovedCounter,
+    MovedHashedRequest,
     MovedJob,
     MovedKey,
     MovedMark,
@@ -29,7 +31,8 @@ from holdfast_shard.machine.move_records import (
 )
 from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable
-from holdfast_shard.machine.table.request_ids import PastRequest
+from holdfast_shard.machine.table.ownership import HASH_BITS, tenant_of
+from holdfast_shard.machine.table.request_ids import PastRequest, place_of
 from holdfast_shard.machine.table.rows import OFFER, WINDOW, Lock, Mark, held_units
 from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 
@@ -98,7 +101,7 @@ class Transfer:
         ``staying`` has the slots, each with the keys that do not leave. ``entry_bytes`` is what the caller will add for
         each. The limit applies to the whole step, because nothing could bring back names whose import is too large.
         """
-        restored, counters = self._lock_table.restore_guards, self._export_counters()
+        restored, counters = self._lock_table.restore_guards, self._export_counters(self.tenants_in(staying))
         empty = replace(
             empty, stamp=self._current_stamp(), gate_floor=restored.gate_floor, window_floor=restored.window_floor
         )
@@ -111,7 +114,7 @@ class Transfer:
         for slot, staying_keys in staying.items():
             locks = [lock for lock in locks_in(self._lock_table, slot) if key_of_lock(lock) not in staying_keys]
             slot_marks, slot_keys = self._export_marks(locks), self._export_keys(locks)
-            slot_requests = self._export_requests(slot)
+            slot_requests = self._export_requests(slot, staying_keys, with_hashes=isinstance(empty, ImportNames))
             size = len(encode([*(row for _, row in slot_marks), *slot_keys, *slot_requests])) + entry_bytes.get(slot, 0)
             if size > bytes_left:
                 obstacles[slot] = "too_large" if size > bytes_max else "no_room"
@@ -126,18 +129,25 @@ class Transfer:
         rows = (*counters, *(row for _, row in marks), *keys, *requests)
         return replace(empty, slots=tuple(slots), rows=rows) if slots else empty
 
+    def tenants_in(self, slots: Iterable[int]) -> Collection[int]:
+        """Return the tenants that may have names here in these slots. With a slot of its own, the group has all."""
+        ownership, slots = self._lock_table.ownership, list(slots)
+        if any(ownership.owned[slot] for slot in slots) or not slots:
+            return self._lock_table.tenants.keys()
+        return {tenant_of(key) for slot in slots for key in ownership.stragglers[slot]}
+
     def _current_stamp(self) -> int:
         """Return the timestamp that corresponds to the group clock, or 0 if no leader has written one."""
         lock_table = self._lock_table
         return min(lock_table.wall_ms() // 1000, STAMP_MAX) if lock_table.stamp else 0
 
-    def _export_counters(self) -> list[MovedCounter]:
+    def _export_counters(self, numbers: Collection[int]) -> list[MovedCounter]:
         """Return the token counters that the group's timestamp does not cover."""
         floor = self._lock_table.stamp << TOKENS_PER_SECOND_BITS
         return [
             MovedCounter(tenant_number, tenant.last_token)
             for tenant_number, tenant in sorted(self._lock_table.tenants.items())
-            if tenant.last_token > floor and not tenant.is_deleted
+            if tenant.last_token > floor and not tenant.is_deleted and tenant_number in numbers
         ]
 
     def _export_marks(self, locks: list[Lock]) -> list[tuple[int, MovedMark]]:
@@ -154,26 +164,21 @@ class Transfer:
         keys = (lock.redis_key for lock in locks if not lock.tenant.is_deleted)
         return [self._keys.export_key(key) for key in keys if key is not None]
 
-    def _export_requests(self, slot: int) -> list[MovedRequest]:
-        """Return the slot's unexpired records of request ids, so that the target recognizes retries.
+    def _export_requests(self, slot: int, staying: set[int], *, with_hashes: bool) -> list[MovedRequest]:
+        """Return the unexpired records of request ids of the names that leave, so that the target recognizes retries.
 
-        A record does not tell its name, so each group that has names in the slot gets a copy.
+        A record from below level 11 does not tell its name, so each group that has names in the slot gets a copy.
         """
         lock_table, clock = self._lock_table, self._lock_table.clock
-        return [
-            MovedRequest(
-                tenant=tenant,
-                slot=slot,
-                key=key,
-                age_ms=clock - past_request.when,
-                is_steal=past_request.is_steal,
-                has_robbed=past_request.has_stolen,
-                token=past_request.token,
-                status=past_request.status,
-            )
-            for (tenant, key), past_request in lock_table.request_index.get(slot, {}).items()
-            if not past_request.has_expired(clock) and not lock_table.tenants[tenant].is_deleted
-        ]
+        rows: list[MovedRequest] = []
+        for (tenant, key), record in lock_table.request_index.get(slot, {}).items():
+            if record.has_expired(clock) or lock_table.tenants[tenant].is_deleted or _is_of(tenant, record, staying):
+                continue
+            age_ms, name_hash = clock - record.when, record.name_hash
+            fields = (tenant, slot, key, age_ms, record.is_steal, record.has_stolen, record.token, record.status)
+            is_hashed = with_hashes and name_hash is not None
+            rows.append(MovedHashedRequest(*fields, name_hash or 0) if is_hashed else MovedRequest(*fields))
+        return rows
 
     def give_up(self, export: ImportSlots, obstacles: dict[int, Obstacle]) -> None:
         """Store an export and remove its rows. The caller has already taken its names from the group's ownership."""
@@ -195,9 +200,10 @@ class Transfer:
                     self._keys.drop_exported(lock.redis_key)
                 for mark in lock.all_marks():
                     lock_table.remove_mark(mark)
-        if slot not in lock_table.ownership.stragglers:
-            for tenant_number, key in list(lock_table.request_index.get(slot, ())):
-                lock_table.tenants[tenant_number].request_ids.remove(key)
+        kept = lock_table.ownership.stragglers.get(slot, {})
+        for (tenant, key), record in list(lock_table.request_index.get(slot, {}).items()):
+            if not (kept and (record.name_hash is None or _is_of(tenant, record, kept))):
+                lock_table.tenants[tenant].request_ids.remove(key)
 
     def _finish(self, result: MoveResult) -> None:
         self._lock_table.moves.last, self._lock_table.moves.pause = result, Pause()
@@ -251,7 +257,8 @@ class Transfer:
             tenant.last_token = max(tenant.last_token, row.last_token)
         elif isinstance(row, MovedRequest):
             recorded_at = clock - row.age_ms
-            record = PastRequest(row.key, recorded_at, row.is_steal, row.has_robbed, row.token, row.status, row.slot)
+            place = place_of(row.slot, row.name_hash if isinstance(row, MovedHashedRequest) else None)
+            record = PastRequest(row.key, recorded_at, row.is_steal, row.has_robbed, row.token, row.status, place)
             tenant.request_ids.add_copy(record, clock)
         elif isinstance(row, MovedKey):
             self._keys.import_key(tenant, row)
@@ -290,6 +297,11 @@ def has_valid_rows(step: ImportSlots) -> bool:
         and len({(row.tenant, row.name) for row in keys}) == len(keys)
         and len({(row.tenant, row.name, WINDOW if row.kind == LAPSED else row.kind) for row in marks}) == len(marks)
     )
+
+
+def _is_of(tenant: int, record: PastRequest, keys: Container[int]) -> bool:
+    """Return whether a record is known to belong to one of these keys."""
+    return record.name_hash is not None and (tenant << HASH_BITS | record.name_hash) in keys
 
 
 def _moved_mark(mark: Mark, clock: int) -> MovedMark:

@@ -25,11 +25,25 @@ class PastRequest(NamedTuple):
     """The token of the request's hold if that hold has ended, otherwise 0. For a change, the token of its response."""
     status: int | None = None
     """The status of the response to a change, such as an offer. It is None for an acquire."""
-    slot: int = 0
-    """The slot of the lock name. The record moves with that slot."""
+    place: int = 0
+    """The result of :func:`place_of` for the lock name or, below level 11, only its slot."""
+
+    @property
+    def slot(self) -> int:
+        return self.place % limits.SLOTS
+
+    @property
+    def name_hash(self) -> int | None:
+        """The hash with which the record moves, or None if it may belong to any name in its slot."""
+        return self.place // limits.SLOTS - 1 if self.place >= limits.SLOTS else None
 
     def has_expired(self, clock: int) -> bool:
         return clock >= self.when + limits.REQUEST_ID_MS
+
+
+def place_of(slot: int, name_hash: int | None) -> int:
+    """Return one number for a slot and a hash. It takes the position that earlier levels have for the slot."""
+    return slot if name_hash is None else (name_hash + 1) * limits.SLOTS + slot
 
 
 RequestIndex = dict[int, dict[tuple[int, bytes], PastRequest]]
@@ -54,19 +68,21 @@ class RequestIds:
     def find(self, request_id: bytes, name: str, clock: int) -> PastRequest | None:
         return self._find(_key(request_id, name), clock)
 
-    def note_steal(self, request_id: bytes, slot: int, name: str, clock: int, has_stolen: bool) -> None:
+    def note_steal(self, request_id: bytes, place: int, name: str, clock: int, has_stolen: bool) -> None:
         key = _key(request_id, name)
         record = self._find(key, clock)
-        self.add(PastRequest(key, clock, True, has_stolen or (record is not None and record.has_stolen), 0, None, slot))
+        self.add(
+            PastRequest(key, clock, True, has_stolen or (record is not None and record.has_stolen), 0, None, place)
+        )
 
-    def note_end(self, request_id: bytes, slot: int, name: str, clock: int, token: int) -> None:
+    def note_end(self, request_id: bytes, place: int, name: str, clock: int, token: int) -> None:
         key = _key(request_id, name)
         record = self._find(key, clock) or PastRequest(key, clock, False, False, 0)
-        self.add(PastRequest(key, clock, record.is_steal, record.has_stolen, token, None, slot))
+        self.add(PastRequest(key, clock, record.is_steal, record.has_stolen, token, None, place))
 
-    def note_change(self, request_id: bytes, slot: int, subject: str, clock: int, status: int, token: int) -> None:
+    def note_change(self, request_id: bytes, place: int, subject: str, clock: int, status: int, token: int) -> None:
         """Record the response to a change. ``subject`` must not be a valid lock name."""
-        self.add(PastRequest(_key(request_id, subject), clock, False, False, token, status, slot))
+        self.add(PastRequest(_key(request_id, subject), clock, False, False, token, status, place))
 
     def add(self, record: PastRequest) -> None:
         self.remove(record.key)

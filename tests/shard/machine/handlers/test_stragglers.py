@@ -473,6 +473,20 @@ def test_record_that_returns_unchanged_does_not_undo_what_its_request_has_done_s
     assert a.two.acquire(NAME, steal=True, request=REQUEST).status == Status.NOT_HELD
 
 
+def test_records_of_a_name_that_stays_do_not_displace_those_of_the_target(pool, a, b, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "REQUEST_IDS_MAX", 4)
+    a.one.release(FREE, a.one.acquire(FREE, request=REQUEST).token)
+    pool.move(1, 2)
+    pool.move(2, 1)
+    for number in range(3):
+        a.one.release(NAME, a.one.acquire(NAME, request=bytes([number]) * 16).token)
+    a.one.acquire(NAME)
+    pool.move(1, 2)
+    for number in range(3):
+        b.one.release(FREE, b.one.acquire(FREE, request=bytes([10 + number]) * 16).token)
+    assert b.two.acquire(FREE, request=REQUEST).status == Status.NOT_HELD
+
+
 # Size.
 
 
