@@ -188,7 +188,7 @@ class Lines:
     def accept(self, hold: LineHold, is_queued: bool) -> bool:
         """Record that the group has queued or granted the acquire.
 
-        Return False if it has overtaken an older one that was refused. It is then held back, and must be cancelled.
+        Return False if it has overtaken one that was refused or postponed. It is then held back, and must be cancelled.
         """
         line = self._lines.get(hold.line_key)
         if line is None:
@@ -197,7 +197,7 @@ class Lines:
                 hold.line_key = ""
             return True
         backlog, self.heard_ms = line.backlog, self._runtime.now_ms
-        older = next(each for each in line.unqueued if each is hold or each not in line.flight)
+        older = next(iter(line.unqueued))
         line.flight.remove(hold)
         if older is hold:
             del line.unqueued[hold]

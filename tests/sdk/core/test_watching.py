@@ -46,6 +46,9 @@ class Core:
     def all_groups(self) -> list[Any]:
         return [self._group]
 
+    def expect(self, name, group):
+        """Do nothing, because no slot is split."""
+
     def group_of(self, name: str) -> Any:
         return self._group
 

@@ -124,7 +124,7 @@ def test_restore_drops_all_that_belongs_to_clients_and_keeps_history_and_totals(
     cluster.restore(opened=False)
     machine = cluster.first.machine
     counts = {"closed_ms": CLOSED_MS, "held": 1, "waiters": 0, "sessions": 0, "clients": 0, "slots": 4096}
-    assert machine.counts() == counts
+    assert machine.counts() == counts | {"stragglers": 0}
     assert machine.totals_of(1) == totals
     cluster.first.pass_time(CLOSED_MS)
     new = cluster.first.client()

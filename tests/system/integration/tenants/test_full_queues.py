@@ -85,7 +85,7 @@ async def test_tasks_keep_their_order_for_each_name_behind_an_agent(agent_url, k
     async with holdfast.connect(agent_url, key, held_by=held_by) as client, asyncio.timeout(60):
         await work("a", -1)  # Connect first.
         await asyncio.gather(*(work(name, number) for number in range(CALLERS) for name in order))
-    assert all(numbers == sorted(numbers) for numbers in order.values())
+    assert order == {name: sorted(numbers) for name, numbers in order.items()}
 
 
 @pytest.mark.parametrize("has_agent", [False, True])
