@@ -347,9 +347,9 @@ async def slow_down(router, monkeypatch):
     monkeypatch.setattr("holdfast_router.turns.SOLE_TURN_COST", TURN_COST)
     ask = router.limiter.ask
 
-    def ask_slowly(*arguments, priority=False):
+    def ask_slowly(*arguments, priority=False, **options):
         time.sleep(0 if priority else 0.003)
-        return ask(*arguments, priority=priority)
+        return ask(*arguments, priority=priority, **options)
 
     return lambda: monkeypatch.setattr(router.limiter, "ask", ask_slowly)
 
