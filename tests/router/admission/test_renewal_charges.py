@@ -33,9 +33,6 @@ pytestmark = pytest.mark.suite("test-integration")
 
 LEASES, TTL_MS = 50, 2400
 TTL_S = TTL_MS / 1000
-PRICE_MIN, PRICE_MAX = 0.05, 0.5
-"""The bounds that tell a tenth from nothing and from a whole operation. On a busy machine, a renewal that follows a
-late one is early and counts in full. ``test_renewals.py`` checks the exact price."""
 ADVICE = "so hold locks in sessions or use a longer TTL"
 EXTEND = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end"
 NUMBERS = count()
@@ -192,13 +189,13 @@ async def price_of_renewal(tenant: Tenant, keep_lease: Callable[[Tenant, str], A
 )  # fmt: skip
 async def test_due_renewal_costs_a_tenth(tenant: Tenant, keep_lease: Callable[[Tenant, str], Any]) -> None:
     await tenant.post("acquire", name="busy", ttl_ms=600_000)
-    assert PRICE_MIN < await price_of_renewal(tenant, keep_lease) < PRICE_MAX
+    assert 0.07 < await price_of_renewal(tenant, keep_lease) < 0.13
 
 
 async def test_due_renewal_of_an_agent_costs_a_tenth(tenant: Tenant) -> None:
     with local_agent(tenant.cluster) as (_, url):
         async with holdfast.connect(url, tenant.key) as tenant.client:
-            assert PRICE_MIN < await price_of_renewal(tenant, sdk_lock) < PRICE_MAX
+            assert 0.07 < await price_of_renewal(tenant, sdk_lock) < 0.13
 
 
 async def test_early_and_failing_renewals_cost_a_whole_operation(tenant: Tenant) -> None:
