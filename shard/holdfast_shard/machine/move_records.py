@@ -248,4 +248,4 @@ class ReadySlots(Struct, frozen=True):
 
 
 decode_move_step: Callable[[bytes], MoveStep] = decoder(MoveStep)  # type: ignore[arg-type]  # msgspec accepts unions
-decode_import: Callable[[bytes], ImportSlots] = decoder(ImportSlots | ImportNames)  # type: ignore[arg-type]
+decode_import: Callable[[bytes], ImportSlots] = decoder(ImportSlots | ImportNames)  # type: ignore[arg-type]  # msgspec accepts unions
