@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from holdfast.core.batch import UNAWAITED
 from holdfast.core.call import Call, CleanupCall, LeaseAnswer, LeaseCall, NullWaiter
 from holdfast.core.expiry import NOT_RENEWED, expiry_text
-from holdfast.core.lease import RENEWALS_PER_TTL
+from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
@@ -76,6 +76,12 @@ class AdoptedLock(HeldLock):
         self._timer_ms = inf
         """The time for which the next renewal is scheduled. Timers for other times are outdated."""
         self._reason, self._reason_text = Reason.NONE, ""
+        self._renewed_in: GroupClient | None = None
+
+    @property
+    def group(self) -> GroupClient:
+        # The client drops its redirects to a group that fails, but a held lock never leaves its group.
+        return self._renewed_in or self.upstream.core.group_of(self.name)
 
     @staticmethod
     def succeed(old: HeldLock) -> AdoptedLock:
@@ -216,6 +222,7 @@ class AdoptedLock(HeldLock):
             until_ms = min(answer.until_ms, now_ms + self._ttl_ms)
             self._until_ms = until_ms if self.in_doubt else max(self._until_ms, until_ms)
             self._state, self._sent_ms = Adoption.CONFIRMED, sent_ms
+            self._renewed_in = self.upstream.core.group(answer.group)
             self._renew_after(max(self._renewal_ms - now_ms, 0.0))
         elif answer.status == Status.CHANGED:
             reason, text = answer.detail

@@ -64,3 +64,19 @@ def test_lock_needs_only_its_group(machine, strand, is_delegated, crashes):
         wire = machine.process()
         claim(wire, ClaimedHold(A, token, TTL_MS))
     keep_and_release(machine, wire, token)
+
+
+def test_reclaimed_lock_that_expires_in_an_outage_is_handed_over_in_its_group(machine, strand):
+    token = held(machine.process(), ttl_ms=TTL_MS).token
+    strand()
+    machine = after_a_crash(machine)
+    wire, world = machine.process(), machine.world
+    claim(wire, ClaimedHold(A, token, TTL_MS))
+    machine.pass_time(1_000)
+    world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no leader")
+    machine.pass_time(2 * TTL_MS)
+    settled_in = set()
+    world.refuse = lambda group, kinds: settled_in.add(group) if Kind.SETTLE in kinds else None
+    wire.process.on_exit()
+    machine.pass_time(TTL_MS)
+    assert settled_in == {1}
