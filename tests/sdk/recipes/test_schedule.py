@@ -199,6 +199,13 @@ def test_job_changes_from_every_to_a_schedule_one_host_at_a_time(
     assert [window is not None for window in windows(*calls)] == [True, False] * len(orders)
 
 
+@pytest.mark.parametrize("retry", [False, True])
+def test_run_with_every_just_before_the_scheduled_time_counts_as_its_early_run(retry: bool) -> None:
+    hour, hourly = at("2030-07-01 06:00"), {"schedule": "@hourly", "timezone": BERLIN, "retry": retry}
+    calls = (hour - 0.018, {"every": HOUR, "retry": retry}), (hour + 0.4, hourly), (hour + HOUR, hourly)
+    assert windows(*calls) == [hour - HOUR, None, hour + HOUR]
+
+
 @pytest.mark.usefixtures("long_plain_periods")
 async def test_waiting_host_with_a_schedule_sees_the_run_of_a_host_with_every(
     sim: Simulation, client: Client, other: Client

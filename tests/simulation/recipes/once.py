@@ -47,6 +47,8 @@ class _Job:
     started: set[float] = field(default_factory=set)
     finished: float = -inf
     """The latest window in which the job's body finished."""
+    finished_for_schedule: float = -inf
+    """The same for calls with a schedule, which count any run that began within their tolerance as an early one."""
     succeeded: dict[float, tuple[float, int]] = field(default_factory=dict)
     """The time and token of each window's acknowledged success."""
 
@@ -90,10 +92,13 @@ class Jobs(Recipe):
             self._started(ask, once.window, began)
             if "schedule" in windows and program.application.machine.disturbed_until < began:
                 self._check_own_window(program, job, once.window, wall_s)
+            counted_s = program.process.wall_s() + TOLERANCES_S.get(job.every, 0.0)
             await program.stay(step)
             if step.flag:
                 raise JobFailed
             job.finished = max(job.finished, once.window)
+            early_window = min(counted_s // job.every * job.every, once.window + job.every)
+            job.finished_for_schedule = max(job.finished_for_schedule, once.window, early_window)
             finished.append(ask.lock.token)
 
         try:
@@ -103,7 +108,8 @@ class Jobs(Recipe):
             self.reached("job failed")
         except holdfast.NotDue as error:
             self.reached("job skipped while it runs" if error.running else "job skipped")
-            if job.retry and not error.running and job.finished + job.every < min(wall_s, program.process.wall_s()):
+            last = job.finished_for_schedule if "schedule" in windows else job.finished
+            if job.retry and not error.running and last + job.every < min(wall_s, program.process.wall_s()):
                 self.watch.violate("a job that is due runs", f"{program.who} skipped a window without a success")
             return False
         except holdfast.Conflict:
