@@ -17,6 +17,7 @@ from holdfast_common.protocol.frames import encode
 from holdfast_common.protocol.levels import SERVING_LEVEL
 from holdfast_common.protocol.limits import PROTOCOL_VERSION
 from holdfast_common.protocol.messages import Hello, Msg, Role, decode_refusal, decode_table
+from holdfast_common.protocol.relay import RouterState
 from holdfast_common.protocol.version import ADMIN, SDK, join_software
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.operations.requests import Acquire, Release
@@ -143,6 +144,14 @@ async def test_router_that_does_not_respond_prevents_only_a_change_that_begins_t
     assert not cluster.splits
     await cluster.call(SetCluster(groups=2, refuse_old_clients=True))
     await cluster.call(SetCluster(groups=3))
+
+
+async def test_router_that_has_crashed_does_not_prevent_a_change(cluster, monkeypatch):
+    monkeypatch.setattr(cluster.second.peers, "close", lambda: None)  # It does not announce its end.
+    await cluster.second.close()
+    await until(lambda: [each.state for each in cluster.first.peers.others()] == [RouterState.DOWN], 20)
+    await cluster.call(SetCluster(groups=2))
+    await until(lambda: cluster.splits, 20)
 
 
 async def test_router_that_has_not_heard_of_the_upgrade_lets_slots_split(cluster, monkeypatch):

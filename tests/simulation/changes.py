@@ -134,8 +134,6 @@ class Changes:
     async def set_groups(self, change: Change) -> None:
         pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
         fields = {"groups": change.number, "pause_ms": pause_ms}
-        if self._plan.has_stray:  # Its router is killed for good, and so cannot report that it has no old clients.
-            fields["refuse_old_clients"] = True
         await self._operator.insist({"type": "cluster.set", **fields, **await self._pool_of(change)})
 
     async def upgrade_up_to(self, change: Change) -> None:

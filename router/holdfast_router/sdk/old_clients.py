@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from holdfast_common.protocol.errors import Conflict
+from holdfast_common.protocol.relay import RouterState
 
 from ..meta.directory import Directory
 from ..peers import Peers, Query
@@ -28,14 +29,15 @@ class OldClients:
         peers.serve(_OLD_KEYS, self._own_keys)
 
     async def require_none(self, pool: str) -> None:
-        """Raise :class:`Conflict` unless every router reports that the pool has no old client."""
+        """Raise :class:`Conflict` unless every running router reports that the pool has no old client."""
         gathered = await self._peers.gather(_OLD_KEYS, pool, retry=True)
         if keys := {key for each in gathered.responses.values() for key in each}:
             raise Conflict(
                 f"this change would shut out the older SDKs or agents that are connected with these API keys: "
                 f"{_name_some(keys)}. Upgrade them, or {_OVERRIDE} to disconnect them, which loses their locks"
             )
-        if routers := {self._peers.name_of(each) for each in gathered.missing}:
+        # A router that has lost its connections to the nodes serves no client, and may never return.
+        if routers := {self._peers.name_of(each) for each in gathered.missing if each.state is RouterState.UP}:
             raise Conflict(
                 f"this change would shut out older SDKs and agents, and these routers do not report whether they have "
                 f"any: {_name_some(routers)}. The others have none. Repeat it when all respond, or {_OVERRIDE}"
