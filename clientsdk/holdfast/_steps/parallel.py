@@ -144,6 +144,7 @@ async def request_each(
     options: Options | None = None,
     wait_ms: int = 0,
     wait_end_ms: float = 0.0,
+    call_class: type[CoordinatingCall] = CoordinatingCall,
 ) -> list[Answer]:
     """Send the same operation for each name, one batch at a time, and return the responses. Raise the first rejection.
 
@@ -167,7 +168,7 @@ async def request_each(
         answered_before = len(answers)
         try:
             for name, call in calls:
-                CoordinatingCall(
+                call_class(
                     core,
                     call,
                     kind=int(kind),

@@ -13,6 +13,9 @@ from typing import Final, Protocol
 from holdfast_common.protocol.operations import COMMUTATIVE
 
 _MIXED_KINDS: Final = 0
+ALONE: Final = -1
+"""The kind under which a write is issued only after all earlier ones have ended, so that it keeps its place if it is
+changed and retried."""
 
 
 class Write(Protocol):
@@ -73,9 +76,9 @@ class WriteOrder:
             return None
         write, kind = next(iter(queue.waiting.items()))
         if not queue.issued:
-            queue.kind = kind if kind in COMMUTATIVE else _MIXED_KINDS
+            queue.kind = kind if kind != ALONE and kind in COMMUTATIVE else _MIXED_KINDS
         elif kind != queue.kind:
-            if open_batch is None or queue.batch is not open_batch:
+            if kind == ALONE or open_batch is None or queue.batch is not open_batch:
                 return None
             queue.kind = _MIXED_KINDS
         del queue.waiting[write]

@@ -34,8 +34,8 @@ _MOVABLE_HASHER: Final = blake2b(digest_size=_DIGEST_BYTES + 1)
 
 def digest_of(view: LockView) -> bytes:
     """Return the hash that a watch stores for a reported lock. It is longer than ``_DIGEST_BYTES`` if the lock has
-    something that can move to another group: marks, or a Redis key."""
-    is_movable = bool(view.marks) or (bool(view.holders) and view.holders[0].key_type != 0)
+    something that can move to another group: marks, a checkpoint, or a Redis key."""
+    is_movable = bool(view.marks or view.checkpoint) or (bool(view.holders) and view.holders[0].key_type != 0)
     hasher = (_MOVABLE_HASHER if is_movable else _HASHER).copy()
     hasher.update(stable_state(view))
     return hasher.digest()

@@ -242,7 +242,11 @@ MOVE_BYTES_MAX: Final = 1 << 20
 MOVE_ROWS_MAX: Final = 4000
 """The most rows in one move, unless a single slot has more. A row is a mark, a key, or another name in use."""
 MOVE_SLOT_ROWS_MAX: Final = 10_000
-"""The most rows with which a slot can move. This keeps its export and its import well below an election timeout."""
+"""The most rows that leave one slot in a move. This keeps its export and its import well below an election timeout."""
+MOVE_SLOT_BYTES_MAX: Final = 768 << 10
+"""The same in encoded marks and keys, from level 11 on. The rest of a move is for counters, request ids and entries."""
+MOVE_SCANNED_ROWS_MAX: Final = 100_000
+"""The most rows with which a slot can move from level 11 on. Those that exceed the limits above stay as stragglers."""
 MOVE_REQUEST_IDS_PER_ROW: Final = 4
 """The number of request ids that count as one row."""
 

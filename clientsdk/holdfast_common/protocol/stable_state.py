@@ -17,4 +17,6 @@ def stable_state(view: LockView) -> bytes:
         state += [row.token, row.session, row.metadata, row.leaving, row.count, row.delegated, row.deadline == FOREVER]
     for mark in view.marks:
         state += [mark.kind, mark.value, mark.remaining_ms > 0]
+    if view.checkpoint is not None:
+        state.append(view.checkpoint)
     return encode(state)

@@ -19,15 +19,19 @@ def count_names(lock_table: LockTable, slot: int) -> int:
 
 
 def locks_in(lock_table: LockTable, slot: int) -> Iterator[Lock]:
-    """Yield the rows of a slot in an order that depends only on the state."""
-    for _, names in sorted(lock_table.locks_by_slot[slot].items()):
-        for name in sorted(names):
-            yield names[name]
+    """Yield the rows of a slot, in an order that may differ between replicas."""
+    for names in lock_table.locks_by_slot[slot].values():
+        yield from names.values()
+
+
+def in_order(locks: Iterable[Lock]) -> list[Lock]:
+    """Return the rows in an order that depends only on the state."""
+    return sorted(locks, key=lambda lock: (lock.tenant.number, lock.name))
 
 
 def busy_locks(lock_table: LockTable, slot: int) -> list[Lock]:
     """Return the rows of a slot that are held, awaited or in a lock delay."""
-    return [lock for lock in locks_in(lock_table, slot) if _is_busy(lock_table, lock)]
+    return in_order(lock for lock in locks_in(lock_table, slot) if _is_busy(lock_table, lock))
 
 
 def _is_busy(lock_table: LockTable, lock: Lock) -> bool:

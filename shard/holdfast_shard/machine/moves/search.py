@@ -8,20 +8,41 @@ from typing import Final
 from holdfast_common.protocol import limits
 from holdfast_shard.machine.move_records import ReadySlots
 from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.ownership import tenant_of
 
 from .busy import busy_locks, count_names, key_of_lock, lasting_keys
+from .transfer import Transfer
 
 SEARCH_ROWS: Final = 2048
 """The rows after which each of the two parts of a search stops."""
 PAUSE_AGAIN_MS: Final = 60_000
 """The time after which a slot is paused again if its last pause has delayed acquires in vain."""
+TENANTS_NAMED_MAX: Final = 20
+READ_AGAIN_MS: Final = 60_000
+"""The time after which the search reads a large slot again."""
 
 
 class StragglerSearch:
-    def __init__(self, lock_table: LockTable) -> None:
+    def __init__(self, lock_table: LockTable, transfer: Transfer) -> None:
         self._lock_table = lock_table
+        self._transfer = transfer
         self._last_slot = -1
         self._pause_failed_at: dict[int, int] = {}
+        self._read_again_at: dict[int, int] = {}
+        self._oversized: dict[int, set[int]] = {}
+        """The keys of each slot that were too large for a move at its last reading."""
+
+    def oversized_tenants(self) -> tuple[int, ...]:
+        """Return some tenants whose marks stay in this group only because they are too large for a move."""
+        ownership = self._lock_table.ownership
+        is_drained = ownership.owned.count(1) == 1
+        tenants = {
+            tenant_of(key)
+            for slot, keys in self._oversized.items()
+            for key in keys
+            if (is_drained if ownership.owned[slot] else key in ownership.stragglers.get(slot, ()))
+        }
+        return tuple(sorted(tenants)[:TENANTS_NAMED_MAX])
 
     def note_failed_pause(self, slots: Iterable[int]) -> None:
         self._pause_failed_at.update(dict.fromkeys(slots, self._lock_table.clock))
@@ -43,7 +64,7 @@ class StragglerSearch:
             slots = list(dict.fromkeys([*self._within_budget(ownership.freed_slots), *in_turn]))
         for slot in slots:
             ownership.freed_slots.pop(slot, None)
-            if count_names(self._lock_table, slot) <= limits.MOVE_SLOT_ROWS_MAX:
+            if clock >= self._read_again_at.get(slot, 0):
                 self._examine(slot, pause_ms, clock, ready)
         return ready
 
@@ -56,12 +77,19 @@ class StragglerSearch:
                 return
 
     def _examine(self, slot: int, pause_ms: int, clock: int, ready: ReadySlots) -> None:
-        ownership, locks = self._lock_table.ownership, busy_locks(self._lock_table, slot)
+        ownership, names = self._lock_table.ownership, count_names(self._lock_table, slot)
+        if names > limits.MOVE_SCANNED_ROWS_MAX:
+            return
+        locks = busy_locks(self._lock_table, slot)
         busy, lasting = set(map(key_of_lock, locks)), lasting_keys(self._lock_table, locks, pause_ms, clock)
+        surplus = self._transfer.surplus_keys(slot, busy)
         if ownership.owned[slot]:
-            is_free, pause_helps = not busy, bool(busy) and not lasting
+            is_free, pause_helps = not busy and not surplus, bool(busy) and not lasting and not surplus
         else:
-            is_free, pause_helps = len(busy) < len(ownership.stragglers[slot]), len(lasting) < len(busy)
+            is_free, pause_helps = len(busy) + len(surplus) < len(ownership.stragglers[slot]), len(lasting) < len(busy)
+        self._oversized.pop(slot, None)
+        if not is_free and (surplus or names > limits.MOVE_SLOT_ROWS_MAX):
+            self._oversized[slot], self._read_again_at[slot] = surplus, clock + READ_AGAIN_MS
         if pause_helps and clock >= self._pause_failed_at.get(slot, -PAUSE_AGAIN_MS) + PAUSE_AGAIN_MS:
             ready.after_pause.append(slot)
         elif is_free:

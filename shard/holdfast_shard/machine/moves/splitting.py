@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from holdfast_common.protocol import limits
 from holdfast_common.protocol.frames import Status, encode
 from holdfast_shard.machine.handlers.backlog import Backlog
 from holdfast_shard.machine.move_records import (
@@ -42,10 +43,10 @@ class SplittingMoves:
         paused = self._ownership.paused
         return sum(len(paused.keys() & keys) for keys in busy_keys(self._lock_table, set(paused.values())).values())
 
-    def _select_candidates(self, slots: tuple[int, ...]) -> tuple[list[int], dict[int, Obstacle]]:
+    def _select_candidates(self, slots: tuple[int, ...], rows_max: int) -> tuple[list[int], dict[int, Obstacle]]:
         owned, stragglers = self._ownership.owned, self._ownership.stragglers
         return self._transfer.select_candidates(
-            [slot for slot in dict.fromkeys(slots) if owned[slot] or slot in stragglers]
+            [slot for slot in dict.fromkeys(slots) if owned[slot] or slot in stragglers], rows_max
         )
 
     def pause(self, step: PauseNames) -> Status:
@@ -53,7 +54,8 @@ class SplittingMoves:
         lock_table = self._lock_table
         if step.move <= lock_table.moves.pause.move:
             return Status.STALE
-        busy = [lock for slot in self._select_candidates(step.slots)[0] for lock in busy_locks(lock_table, slot)]
+        candidates, _ = self._select_candidates(step.slots, limits.MOVE_SLOT_ROWS_MAX)
+        busy = [lock for slot in candidates for lock in busy_locks(lock_table, slot)]
         lasting = lasting_keys(lock_table, busy, step.pause_ms, lock_table.clock)
         paused = [lock for lock in busy if key_of_lock(lock) not in lasting]
         self._ownership.paused = {key_of_lock(lock): lock.slot for lock in paused}
@@ -64,36 +66,39 @@ class SplittingMoves:
     # EXPORT.
 
     def export(self, step: ExportNames) -> Status:
-        """Give up the step's slots and stragglers, except the keys that are busy, and store them for the target."""
+        """Give up the step's slots and stragglers, except the keys that are busy or too large, and store them."""
         lock_table, ownership = self._lock_table, self._ownership
         # A name that became free earlier in this entry would otherwise be granted after it has left.
         self._backlog.grant_freed_locks()
-        candidates, obstacles = self._select_candidates(step.slots)
+        candidates, obstacles = self._select_candidates(step.slots, limits.MOVE_SCANNED_ROWS_MAX)
         busy = busy_keys(lock_table, candidates)
-        unchanged = self._unchanged_slots(busy)
+        staying = {slot: keys | self._transfer.surplus_keys(slot, keys) for slot, keys in busy.items()}
+        unchanged = self._unchanged_slots(staying)
         self._search.note_failed_pause(
             slot for key, slot in ownership.paused.items() if slot in unchanged or key in busy.get(slot, ())
         )
         obstacles.update(dict.fromkeys(unchanged, "pinned"))
-        export = self._build_export(step, {slot: busy[slot] for slot in candidates if slot not in obstacles}, obstacles)
+        export = self._build_export(
+            step, {slot: staying[slot] for slot in candidates if slot not in obstacles}, obstacles
+        )
         affected = self._transfer.tenants_in(export.slots) if export.slots else ()
         for slot in export.slots:
-            ownership.set_slot(slot, dict.fromkeys(sorted(busy[slot]), step.source), is_owned=False)
+            ownership.set_slot(slot, dict.fromkeys(sorted(staying[slot]), step.source), is_owned=False)
         self._transfer.give_up(export, obstacles)
         # Nothing else would tell a claim that waits under a tag that the tag has left.
         for tenant in sorted(lock_table.locks_by_slot[CLAIM_POOL_SLOT].keys() & affected):
             lock_table.work_budget.defer(tenant, (END_MOVED_CLAIMS, 0, ""))
         return Status.OK
 
-    def _unchanged_slots(self, busy: dict[int, set[int]]) -> list[int]:
+    def _unchanged_slots(self, staying: dict[int, set[int]]) -> list[int]:
         """Return the slots of which nothing can leave.
 
         A group with stragglers keeps one slot, because lists, watches and claims ask only the groups in the slot table.
         """
         owned, stragglers = self._ownership.owned, self._ownership.stragglers
-        unchanged = [slot for slot, keys in busy.items() if not owned[slot] and keys == stragglers[slot].keys()]
-        leaving = [slot for slot in busy if owned[slot]]
-        may_have_stragglers = any(busy.values()) or bool(self._ownership.kept_slots())
+        unchanged = [slot for slot, keys in staying.items() if not owned[slot] and keys == stragglers[slot].keys()]
+        leaving = [slot for slot in staying if owned[slot]]
+        may_have_stragglers = any(staying.values()) or bool(self._ownership.kept_slots())
         return unchanged + leaving[-1:] if len(leaving) == owned.count(1) and may_have_stragglers else unchanged
 
     def _build_export(

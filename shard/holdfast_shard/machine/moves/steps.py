@@ -25,7 +25,7 @@ class Moves:
     def __init__(self, lock_table: LockTable, backlog: Backlog) -> None:
         self._lock_table = lock_table
         transfer = Transfer(lock_table)
-        self.search = StragglerSearch(lock_table)
+        self.search = StragglerSearch(lock_table, transfer)
         self._splitting = SplittingMoves(lock_table, backlog, transfer, self.search)
         self._whole_slots = WholeSlotMoves(lock_table, backlog, transfer)
 
@@ -62,4 +62,5 @@ class Moves:
             claims_to_end=state.claims_to_end,
             stragglers=lock_table.ownership.count_kept(),
             level=lock_table.level,
+            oversized=self.search.oversized_tenants(),
         )

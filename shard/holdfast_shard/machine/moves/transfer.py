@@ -17,6 +17,7 @@ from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import (
     ImportNames,
     ImportSlots,
+    MovedCheckpoint,
     MovedCounter,
     MovedHashedRequest,
     MovedJob,
@@ -36,7 +37,7 @@ from holdfast_shard.machine.table.request_ids import PastRequest, place_of
 from holdfast_shard.machine.table.rows import OFFER, WINDOW, Lock, Mark, held_units
 from holdfast_shard.machine.table.work import GRANT_TO_CLAIM
 
-from .busy import count_names, key_of_lock, locks_in
+from .busy import count_names, in_order, key_of_lock, locks_in
 
 _ARRAY_HEAD_BYTES: Final = 4
 """The most bytes by which the header of an empty array grows when items are added."""
@@ -51,10 +52,11 @@ class Transfer:
 
     # Choosing slots.
 
-    def select_candidates(self, slots: list[int]) -> tuple[list[int], dict[int, Obstacle]]:
+    def select_candidates(self, slots: list[int], slot_rows_max: int) -> tuple[list[int], dict[int, Obstacle]]:
         """Return the slots that a step may examine, and the obstacles of the others.
 
-        This bounds the work of a step, because only the first candidate may exceed ``MOVE_ROWS_MAX``.
+        This bounds the work of a step, because only the first candidate may exceed ``MOVE_ROWS_MAX``. It may have up to
+        ``slot_rows_max`` rows.
         """
         if self._lock_table.closed_ms():
             return [], dict.fromkeys(slots, "closed")
@@ -62,9 +64,9 @@ class Transfer:
         obstacles: dict[int, Obstacle] = {}
         rows_left = limits.MOVE_ROWS_MAX
         for slot in slots:
-            rows_max = max(rows_left, 0) if candidates else limits.MOVE_SLOT_ROWS_MAX
+            rows_max = max(rows_left, 0) if candidates else slot_rows_max
             size = self._count_rows(slot, rows_max)
-            if size > limits.MOVE_SLOT_ROWS_MAX:
+            if size > slot_rows_max:
                 obstacles[slot] = "too_large"
             elif size > rows_max:
                 obstacles[slot] = "no_room"
@@ -82,14 +84,34 @@ class Transfer:
         tables = lock_table.locks_by_slot[slot].values()
         if (names := count_names(lock_table, slot)) > rows_max:
             return names
-        rows = sum(
-            len(lock.all_marks()) + (lock.redis_key is not None) or 1 for table in tables for lock in table.values()
-        )
+        rows = sum(_rows_of(lock) for table in tables for lock in table.values())
         requests = lock_table.request_index.get(slot, {}).values()
         live = sum(not past_request.has_expired(lock_table.clock) for past_request in requests)
+        if live // limits.MOVE_REQUEST_IDS_PER_ROW > limits.MOVE_SLOT_ROWS_MAX:
+            return limits.MOVE_SCANNED_ROWS_MAX + 1  # Unlike marks, request ids cannot be left behind to make room.
         # The entries of stragglers that are free or elsewhere have no rows, and cost about as much as request ids.
         entries = len(lock_table.ownership.stragglers.get(slot, ()))
         return max(rows, entries // limits.MOVE_REQUEST_IDS_PER_ROW) + live // limits.MOVE_REQUEST_IDS_PER_ROW
+
+    def surplus_keys(self, slot: int, busy: Container[int]) -> set[int]:
+        """Return a slot's quiet keys whose rows do not fit in one move. Those with fewer rows go first."""
+        locks_by_key: dict[int, list[Lock]] = {}
+        for lock in locks_in(self._lock_table, slot):
+            locks_by_key.setdefault(key_of_lock(lock), []).append(lock)
+        rows_left, bytes_left = limits.MOVE_SLOT_ROWS_MAX, limits.MOVE_SLOT_BYTES_MAX
+        surplus: set[int] = set()
+        sizes = [(sum(map(_rows_of, locks)), key) for key, locks in locks_by_key.items() if key not in busy]
+        encodings_left = 2 * rows_left  # This bounds the work on keys that turn out to have too many bytes.
+        for rows, key in sorted(sizes):
+            locks, size = locks_by_key[key], bytes_left + 1
+            if rows <= min(rows_left, encodings_left):
+                size = len(encode([*(row for _, row in self._export_marks(locks)), *self._export_keys(locks)]))
+                encodings_left -= rows
+            if size > bytes_left:
+                surplus.add(key)
+            else:
+                rows_left, bytes_left = rows_left - rows, bytes_left - size
+        return surplus
 
     # EXPORT.
 
@@ -112,7 +134,7 @@ class Transfer:
         keys: list[MovedKey] = []
         requests: list[MovedRequest] = []
         for slot, staying_keys in staying.items():
-            locks = [lock for lock in locks_in(self._lock_table, slot) if key_of_lock(lock) not in staying_keys]
+            locks = in_order(lock for lock in locks_in(self._lock_table, slot) if key_of_lock(lock) not in staying_keys)
             slot_marks, slot_keys = self._export_marks(locks), self._export_keys(locks)
             slot_requests = self._export_requests(slot, staying_keys, with_hashes=isinstance(empty, ImportNames))
             size = len(encode([*(row for _, row in slot_marks), *slot_keys, *slot_requests])) + entry_bytes.get(slot, 0)
@@ -194,12 +216,14 @@ class Transfer:
 
     def _drop_rows(self, slot: int) -> None:
         lock_table = self._lock_table
-        for lock in list(locks_in(lock_table, slot)):
-            if not lock_table.ownership.has_name(lock.tenant.number, slot, lock.name):
-                if lock.redis_key is not None:
-                    self._keys.drop_exported(lock.redis_key)
-                for mark in lock.all_marks():
-                    lock_table.remove_mark(mark)
+        has_name = lock_table.ownership.has_name
+        for lock in in_order(
+            each for each in locks_in(lock_table, slot) if not has_name(each.tenant.number, slot, each.name)
+        ):
+            if lock.redis_key is not None:
+                self._keys.drop_exported(lock.redis_key)
+            for mark in lock.all_marks():
+                lock_table.remove_mark(mark)
         kept = lock_table.ownership.stragglers.get(slot, {})
         for (tenant, key), record in list(lock_table.request_index.get(slot, {}).items()):
             if not (kept and (record.name_hash is None or _is_of(tenant, record, kept))):
@@ -270,6 +294,8 @@ class Transfer:
                 mark.job = row.job
             if isinstance(row, MovedTimedJob) and lock_table.level >= RUN_TIMES_LEVEL:
                 mark.times = row.times
+            if isinstance(row, MovedCheckpoint):
+                mark.data = row.data
             lock_table.add_mark(mark)
             tenant.rows_processed += 1
 
@@ -299,6 +325,10 @@ def has_valid_rows(step: ImportSlots) -> bool:
     )
 
 
+def _rows_of(lock: Lock) -> int:
+    return len(lock.all_marks()) + (lock.redis_key is not None) or 1
+
+
 def _is_of(tenant: int, record: PastRequest, keys: Container[int]) -> bool:
     """Return whether a record is known to belong to one of these keys."""
     return record.name_hash is not None and (tenant << HASH_BITS | record.name_hash) in keys
@@ -307,6 +337,8 @@ def _is_of(tenant: int, record: PastRequest, keys: Container[int]) -> bool:
 def _moved_mark(mark: Mark, clock: int) -> MovedMark:
     lock, remaining_ms = mark.lock, mark.expires_at and mark.expires_at - clock
     fields = (lock.tenant.number, lock.slot, lock.name, mark.kind, mark.value, remaining_ms)
+    if mark.data:
+        return MovedCheckpoint(*fields, mark.data)
     if mark.times is not None:
         return MovedTimedJob(*fields, mark.job, mark.times)
     return MovedMark(*fields) if mark.job is None and mark.kind != LAPSED else MovedJob(*fields, mark.job)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from holdfast_common.protocol import limits
 from holdfast_common.protocol.frames import Status
 from holdfast_shard.machine.handlers.backlog import Backlog
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, Obstacle, Pause, PauseSlots
@@ -46,7 +47,7 @@ class WholeSlotMoves:
         slots = [slot for slot in dict.fromkeys(step.slots) if lock_table.ownership.owned[slot]]
         if lock_table.moves.old_claimers and not step.end_old_claims and not lock_table.closed_ms():
             return [], dict.fromkeys(slots, "old_claims")
-        return self._transfer.select_candidates(slots)
+        return self._transfer.select_candidates(slots, limits.MOVE_SLOT_ROWS_MAX)
 
     def _pause(self, step: PauseSlots) -> Status:
         """Block new acquires in the slots that may become quiet in time, and recall cached and delegated holds."""
