@@ -25,6 +25,7 @@ ERRORS = {
 }  # fmt: skip
 REST = {
     "Client", "HolderInfo", "Lock", "LockInfo", "Reason", "Semaphore", "Session", "SessionInfo", "SessionLoss",
+    "CheckpointInfo",
     "Signal", "__version__", "connect", "Leader", "MarkInfo", "Connecting", "Watching", "Observing",
     "ProcessInfo",
 }  # fmt: skip

@@ -190,6 +190,14 @@ async def test_proclaim_needs_only_the_group_of_the_lock(service, client, cut_of
         assert (await client.get(A)).holders[0].metadata == b"second"
 
 
+async def test_checkpoint_needs_only_the_group_of_the_lock(service, client, cut_off):
+    async with client.lock(A) as lock:
+        await move(service, A, NEW, client)
+        cut_off()
+        await lock.save_checkpoint("7")
+        assert await lock.load_checkpoint() == b"7"
+
+
 async def test_new_waiter_joins_the_queue_of_a_straggler(service, client, other):
     lock = await other.lock(A).acquire()
     await move(service, A, NEW, client)
