@@ -90,6 +90,46 @@ async def test_write_that_is_stuck_in_the_slots_group_does_not_block_the_holder(
     assert service.count(1, Kind.FINISH) == 1
 
 
+async def test_write_does_not_fail_because_a_search_ends_while_a_healthy_group_has_it(service, monkeypatch):
+    monkeypatch.setattr(search, "SEARCH_AFTER_MS", 200.0)
+    async with fresh_client(service) as client:
+        await client.get(name_in(2, "other"))
+        service.hand_over(A, 2)  # The client does not get the table, and keeps asking group 1.
+        apply, checks, writes = service._operations, [], []
+
+        def delay(connection, kind, group, *rest):
+            if group == 2 or checks:
+                (checks if group == 2 else writes).append((connection, kind, group, *rest))
+            else:
+                apply(connection, kind, group, *rest)
+
+        service._operations = delay
+        offering = asyncio.ensure_future(client.offer(A))
+        await until(lambda: writes)
+        service._operations = apply
+        for each in checks + writes:
+            apply(*each)
+        assert await soon(offering) == 1
+
+
+async def test_writes_keep_their_order_if_only_the_search_of_the_later_one_succeeds(service, other):
+    await other.lock(ONE).acquire()
+    service.move(A, NEW)
+    refusals = [Refusal(Code.OVERLOADED, "not now", 300)]
+
+    def refuse(group, kinds):
+        if group == NEW:
+            return Refusal(Code.UNAVAILABLE, "no leader")
+        return refusals.pop() if refusals and group == 1 and Kind.CHECK in kinds else None
+
+    service.refuse = refuse
+    async with holdfast.connect(service.url, KEY, timeout=20.0) as client:
+        offering = asyncio.ensure_future(client.offer(TWO))
+        await until(lambda: not refusals)
+        assert await soon(asyncio.gather(offering, client.withdraw(TWO))) == [1, 1]
+        service.refuse = lambda *_: None
+
+
 async def test_search_that_has_found_nothing_is_not_repeated_for_each_call(service):
     async with holdfast.connect(service.url, KEY, timeout=0.2) as client:
         await client.get(name_in(2, "other"))
