@@ -130,6 +130,33 @@ async def test_writes_keep_their_order_if_only_the_search_of_the_later_one_succe
         service.refuse = lambda *_: None
 
 
+async def test_search_that_has_left_out_the_group_of_a_lock_does_not_delay_its_renewal(service, other):
+    lock = await other.lock(A).acquire()
+    service.move(A, NEW)
+    service.take_down(NEW)
+    async with fresh_client(service) as client:
+        await client.get(name_in(2, "other"))
+        core, ended = client._transport.core, []
+        search.Search(core, A, search.NO_TOKEN, [core.group(2)], ended.append)  # As a router does while 1 elects.
+        await until(lambda: ended)
+        assert await client.renew(lock.id, 60) > 59
+
+
+async def test_throttled_client_asks_each_other_group_once_with_a_renewal(service):
+    def refuse(group, kinds):
+        if group == 1:
+            return Refusal(Code.UNAVAILABLE, "no leader")
+        return Refusal(Code.THROTTLED, "rate", 10_000) if Kind.CHECK in kinds else None
+
+    async with fresh_client(service) as holder, holdfast.connect(service.url, KEY, timeout=0.5) as client:
+        lock = await holder.lock(A).acquire()
+        service.refuse = refuse
+        with pytest.raises(holdfast.Unavailable):
+            await client.renew(lock.id, 60)
+        service.refuse = lambda *_: None
+    assert service.count(2, Kind.RENEW) == 1
+
+
 async def test_search_that_has_found_nothing_is_not_repeated_for_each_call(service):
     async with holdfast.connect(service.url, KEY, timeout=0.2) as client:
         await client.get(name_in(2, "other"))
@@ -332,6 +359,18 @@ async def test_waiting_worker_follows_a_move_of_whole_slots_that_was_open_when_s
     service.announce_table()
     await other.offer(ONE)
     assert (await soon(claiming)).name == ONE
+
+
+async def test_waiting_worker_follows_a_move_of_whole_slots_after_a_search_for_its_tag(service, client, other):
+    claiming = await waiting(service, client.claim_any(prefix=TAG), 1)
+    MovingService.hand_over(service, A, NEW)
+    reading = asyncio.ensure_future(client.get(ONE))
+    await until(lambda: service.count(2, Kind.CHECK))
+    await client.get(name_in(2, "other"))
+    service.announce_table()
+    await other.offer(ONE)
+    assert (await soon(claiming)).name == ONE
+    await reading
 
 
 @pytest.mark.parametrize("choice", [{"prefix": TAG}, {"names": [ONE]}])

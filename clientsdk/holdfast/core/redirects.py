@@ -51,15 +51,15 @@ class Redirects:
             self._recent[hashed] = self._targets.setdefault(group, _Target(group))
         return group != before
 
-    def note_miss(self, hashed: int, now_ms: float) -> None:
-        self._missed_ms.pop(hashed, None)
-        self._missed_ms[hashed] = now_ms
+    def note_miss(self, key: int, now_ms: float) -> None:
+        self._missed_ms.pop(key, None)
+        self._missed_ms[key] = now_ms
 
-    def was_missed(self, hashed: int, now_ms: float) -> bool:
-        """Return whether a recent search has found the hash in none of the groups that it asked."""
+    def was_missed(self, key: int, now_ms: float) -> bool:
+        """Return whether a recent search has found nothing. ``key`` stands for its hash and the groups it asked."""
         while self._missed_ms and next(iter(self._missed_ms.values())) <= now_ms - MISS_MS:
             self._missed_ms.popitem(last=False)
-        return hashed in self._missed_ms
+        return key in self._missed_ms
 
     def forget_group(self, group: int) -> bool:
         """Drop the redirects to a group, and return whether there may have been any."""

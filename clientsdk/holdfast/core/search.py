@@ -49,7 +49,9 @@ class Search:
         """Whether ``token`` holds the lock in the group that was found."""
         self.is_conclusive = True
         """Whether every group that has ended its part has said where the name is."""
-        if core.redirects.was_missed(hash_of(core.tenant, name), core.clock()):
+        # A miss says nothing about the groups that were not asked.
+        self._key = hash((hash_of(core.tenant, name), *(group.number for group in groups)))
+        if core.redirects.was_missed(self._key, core.clock()):
             groups, self.is_conclusive = [], False
         self._pending = len(groups)
         for group in groups:
@@ -76,7 +78,7 @@ class Search:
         elif not is_redirected:
             self.is_conclusive = False
         if self.found is None and not self._pending and self.is_conclusive:
-            self._core.redirects.note_miss(hash_of(self._core.tenant, self._name), self._core.clock())
+            self._core.redirects.note_miss(self._key, self._core.clock())
         if self.found is not None or not self._pending:
             self._on_end(self)
 
@@ -95,8 +97,8 @@ class _Probe(StandaloneCaller):
 
 
 class _RenewalProbe(StandaloneCaller):
-    def __init__(self, on_found: Callable[[], None]) -> None:
-        self._on_found = on_found
+    def __init__(self, on_found: Callable[[], None], on_failed: Callable[[], None]) -> None:
+        self._on_found, self._on_failed = on_found, on_failed
 
     def on_response(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
@@ -105,7 +107,7 @@ class _RenewalProbe(StandaloneCaller):
             self._on_found()
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
-        """Do nothing, because the search goes on."""
+        self._on_failed()
 
 
 class Request(Protocol):
@@ -142,6 +144,8 @@ class Seeker:
     ) -> None:
         self._renewal_ms = renewal_ms
         """The TTL of the request, if it is a renewal."""
+        self._probed: set[GroupClient] = set()
+        """The groups that got the renewal itself. A held lock does not move, so one response of each is enough."""
         self._core, self._request, self._name, self._token, self._ends_hold = core, request, name, token, ends_hold
         self._check_later()
 
@@ -166,8 +170,10 @@ class Seeker:
     def _renew_if_throttled(self, groups: list[GroupClient]) -> None:
         """Ask with the renewal itself where the tenant's rate has delayed the search. It never delays a renewal."""
         for group in groups:
-            if self._request.asked_group not in (None, group) and group.reads.throttled_until_ms:
-                probe = _RenewalProbe(partial(self._on_renewed, group))
+            is_candidate = self._request.asked_group not in (None, group) and group not in self._probed
+            if is_candidate and group.reads.throttled_until_ms:
+                self._probed.add(group)
+                probe = _RenewalProbe(partial(self._on_renewed, group), partial(self._probed.discard, group))
                 group.writes.call(probe, Kind.RENEW.value, self._name, 0, self._token, self._renewal_ms or 0)
 
     def _on_renewed(self, group: GroupClient) -> None:
