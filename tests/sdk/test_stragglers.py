@@ -90,6 +90,22 @@ async def test_write_that_is_stuck_in_the_slots_group_does_not_block_the_holder(
     assert service.count(1, Kind.FINISH) == 1
 
 
+async def test_write_that_is_stuck_in_the_slots_group_stays_ahead_of_a_later_one(service, other):
+    await other.lock(ONE).acquire()
+    async with holdfast.connect(service.url, KEY, timeout=20.0) as client:
+        await move(service, A, NEW, client)
+        await move(service, name_in(2, "jobs/other"), NEW, client)
+        await client.offer(name_in(2, "jobs/other"))  # The client registers in the new group.
+        service.refuse = lambda group, _: Refusal(Code.OUTCOME_UNKNOWN, "leader lost") if group == NEW else None
+        offering = asyncio.ensure_future(client.offer(TWO))
+        await until(lambda: group_of(client, TWO) == 1)
+        withdrawing = asyncio.ensure_future(client.withdraw(TWO))
+        await client.get(TWO)
+        assert (offering.done(), service.count(1, Kind.WITHDRAW)) == (False, 0)
+        service.refuse = lambda *_: None
+        assert await soon(asyncio.gather(offering, withdrawing)) == [1, 1]
+
+
 async def test_write_does_not_fail_because_a_search_ends_while_a_healthy_group_has_it(service, monkeypatch):
     monkeypatch.setattr(search, "SEARCH_AFTER_MS", 200.0)
     async with fresh_client(service) as client:

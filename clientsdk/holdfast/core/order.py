@@ -25,6 +25,10 @@ class Write(Protocol):
     def is_abandoned(self) -> bool:
         """Whether the caller has stopped waiting, because the call was cancelled or timed out."""
 
+    @property
+    def names_grant(self) -> bool:
+        """Whether the write has a token, and so has no effect once that grant has ended."""
+
     def issue(self) -> None:
         """Add the operation to its channel."""
 
@@ -32,11 +36,14 @@ class Write(Protocol):
 class _WriteQueue:
     """The pending writes to one lock name."""
 
-    __slots__ = ("batch", "issued", "kind", "last", "waiting")
+    __slots__ = ("batch", "issued", "kind", "last", "stranded", "waiting")
 
     def __init__(self) -> None:
         self.issued: dict[Write, None] = {}
         """The issued writes that may still take effect."""
+        self.stranded: dict[Write, None] = {}
+        """The writes that were sent to a silent group that does not have the name. They can take effect if the name
+        moves there, but its present grant has ended by then. So only writes without a token wait for them."""
         self.kind = _MIXED_KINDS
         """The kind of the issued writes, if they all have the same kind and their order does not matter. Otherwise
         ``_MIXED_KINDS``."""
@@ -63,7 +70,14 @@ class WriteOrder:
         queue = self.queues.get(name)
         if queue is not None:
             queue.issued.pop(write, None)
+            queue.stranded.pop(write, None)
             queue.waiting.pop(write, None)
+
+    def strand(self, name: str, write: Write) -> None:
+        """Let the holder's writes pass an issued write. Call :meth:`next_to_issue` afterwards."""
+        queue = self.queues[name]
+        queue.issued.pop(write, None)
+        queue.stranded[write] = None
 
     def next_to_issue(self, name: str, open_batch: object) -> Write | None:
         """Return the next write that may be issued now. ``open_batch`` is the batch that it would join, if any."""
@@ -71,10 +85,12 @@ class WriteOrder:
         if queue is None:
             return None
         if not queue.waiting:
-            if not queue.issued:
+            if not queue.issued and not queue.stranded:
                 del self.queues[name]
             return None
         write, kind = next(iter(queue.waiting.items()))
+        if queue.stranded and not write.names_grant:
+            return None
         if not queue.issued:
             queue.kind = kind if kind != ALONE and kind in COMMUTATIVE else _MIXED_KINDS
         elif kind != queue.kind:
@@ -89,7 +105,8 @@ class WriteOrder:
     def record_batch(self, name: str, batch: object) -> None:
         """Record the batch to which a write was added. Pass None if a write has left its batch to be retried."""
         queue = self.queues[name]
-        queue.batch = batch if len(queue.issued) == 1 or queue.batch is batch else None
+        is_only = len(queue.issued) + len(queue.stranded) == 1
+        queue.batch = batch if is_only or queue.batch is batch else None
 
     def is_waiting(self, name: str, write: Write) -> bool:
         return name in self.queues and write in self.queues[name].waiting
@@ -102,9 +119,9 @@ class WriteOrder:
     def find_issued(self, name: str, caller: object) -> Write | None:
         """Return ``caller`` if it is an issued, ordered write to this lock name, and otherwise None."""
         queue = self.queues.get(name)
-        return caller if queue is not None and caller in queue.issued else None
+        return caller if queue is not None and (caller in queue.issued or caller in queue.stranded) else None
 
     def has_abandoned(self, name: str) -> bool:
-        """Return whether a write to this lock name may still take effect although its caller has stopped waiting."""
+        """Return whether an issued write to this name may still take effect although its caller has stopped waiting."""
         queue = self.queues.get(name)
         return queue is not None and any(write.is_abandoned for write in queue.issued)
