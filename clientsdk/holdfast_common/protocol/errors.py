@@ -159,6 +159,8 @@ class Conflict(Rejected):
     """The object already exists, has changed since it was read, or is in a state that does not allow the request."""
 
     code = Code.CONFLICT
+    highest_sequence: int = 0
+    """After a late save of a checkpoint, the highest sequence number that the grant has used. Otherwise 0."""
 
 
 class Unavailable(Rejected):

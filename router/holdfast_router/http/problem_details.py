@@ -45,6 +45,7 @@ class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: Annotated[str, Meta(description="The reason why the lock or session was lost.")] | UnsetType = UNSET
     running: Annotated[bool, Meta(description="True if a job is not due because it is running.")] | UnsetType = UNSET
     newest: Annotated[int, Meta(description="The highest token that the gate has accepted.")] | UnsetType = UNSET
+    highest_sequence: Annotated[int, Meta(description="The highest number of the grant's saves.")] | UnsetType = UNSET
 
     @property
     def headers(self) -> dict[str, str]:

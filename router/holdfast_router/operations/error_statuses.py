@@ -84,4 +84,6 @@ def extra_error_fields(error: HoldfastError) -> dict[str, Any]:
     """Return the members that both interfaces add to the error of a recipe."""
     if isinstance(error, errors.NotDue):
         return {"running": error.running}
+    if isinstance(error, Conflict) and error.highest_sequence:
+        return {"highest_sequence": error.highest_sequence}
     return {"newest": error.newest} if isinstance(error, TokenTooOld) else {}
