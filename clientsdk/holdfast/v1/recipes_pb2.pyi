@@ -192,3 +192,17 @@ class PassGateRequest(_message.Message):
 class PassGateResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class SaveCheckpointRequest(_message.Message):
+    __slots__ = ("grant", "data", "sequence")
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    grant: _types_pb2.GrantRef
+    data: bytes
+    sequence: int
+    def __init__(self, grant: _Optional[_Union[_types_pb2.GrantRef, _Mapping]] = ..., data: _Optional[bytes] = ..., sequence: _Optional[int] = ...) -> None: ...
+
+class SaveCheckpointResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

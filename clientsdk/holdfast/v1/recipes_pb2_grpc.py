@@ -65,6 +65,11 @@ class RecipeServiceStub(object):
                 request_serializer=holdfast_dot_v1_dot_recipes__pb2.PassGateRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_recipes__pb2.PassGateResponse.FromString,
                 )
+        self.SaveCheckpoint = channel.unary_unary(
+                '/holdfast.v1.RecipeService/SaveCheckpoint',
+                request_serializer=holdfast_dot_v1_dot_recipes__pb2.SaveCheckpointRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_recipes__pb2.SaveCheckpointResponse.FromString,
+                )
 
 
 class RecipeServiceServicer(object):
@@ -149,6 +154,15 @@ class RecipeServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SaveCheckpoint(self, request, context):
+        """Replaces the checkpoint of a lock that is held exclusively. LockService.Get reads it. Fails with
+        FAILED_PRECONDITION and reason LOCK_LOST if the grant has ended or is being revoked. With reason CONFLICT, the lock
+        is still held, and `highest_sequence` in the ErrorInfo is the highest number that the grant has used.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RecipeServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -201,6 +215,11 @@ def add_RecipeServiceServicer_to_server(servicer, server):
                     servicer.PassGate,
                     request_deserializer=holdfast_dot_v1_dot_recipes__pb2.PassGateRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_recipes__pb2.PassGateResponse.SerializeToString,
+            ),
+            'SaveCheckpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.SaveCheckpoint,
+                    request_deserializer=holdfast_dot_v1_dot_recipes__pb2.SaveCheckpointRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_recipes__pb2.SaveCheckpointResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -380,5 +399,22 @@ class RecipeService(object):
         return grpc.experimental.unary_unary(request, target, '/holdfast.v1.RecipeService/PassGate',
             holdfast_dot_v1_dot_recipes__pb2.PassGateRequest.SerializeToString,
             holdfast_dot_v1_dot_recipes__pb2.PassGateResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SaveCheckpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/holdfast.v1.RecipeService/SaveCheckpoint',
+            holdfast_dot_v1_dot_recipes__pb2.SaveCheckpointRequest.SerializeToString,
+            holdfast_dot_v1_dot_recipes__pb2.SaveCheckpointResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -127,7 +127,7 @@ class Holder(_message.Message):
     def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., why: _Optional[str] = ..., leaving: _Optional[_Union[EndReason, str]] = ..., count: _Optional[int] = ..., delegated: _Optional[bool] = ..., tree: _Optional[bool] = ..., caller: _Optional[_Union[Caller, _Mapping]] = ..., redis_type: _Optional[str] = ..., persistent: _Optional[bool] = ...) -> None: ...
 
 class Lock(_message.Message):
-    __slots__ = ("name", "capacity", "waiters", "holders", "holder_count", "closed_for", "marks")
+    __slots__ = ("name", "capacity", "waiters", "holders", "holder_count", "closed_for", "marks", "checkpoint")
     NAME_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_FIELD_NUMBER: _ClassVar[int]
     WAITERS_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +135,7 @@ class Lock(_message.Message):
     HOLDER_COUNT_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FOR_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     name: str
     capacity: int
     waiters: int
@@ -142,7 +143,18 @@ class Lock(_message.Message):
     holder_count: int
     closed_for: _duration_pb2.Duration
     marks: _containers.RepeatedCompositeFieldContainer[Mark]
-    def __init__(self, name: _Optional[str] = ..., capacity: _Optional[int] = ..., waiters: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[Holder, _Mapping]]] = ..., holder_count: _Optional[int] = ..., closed_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[Mark, _Mapping]]] = ...) -> None: ...
+    checkpoint: Checkpoint
+    def __init__(self, name: _Optional[str] = ..., capacity: _Optional[int] = ..., waiters: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[Holder, _Mapping]]] = ..., holder_count: _Optional[int] = ..., closed_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[Mark, _Mapping]]] = ..., checkpoint: _Optional[_Union[Checkpoint, _Mapping]] = ...) -> None: ...
+
+class Checkpoint(_message.Message):
+    __slots__ = ("data", "token", "restored")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    token: int
+    restored: bool
+    def __init__(self, data: _Optional[bytes] = ..., token: _Optional[int] = ..., restored: _Optional[bool] = ...) -> None: ...
 
 class Caller(_message.Message):
     __slots__ = ("key", "address", "key_name", "client", "process")

@@ -376,6 +376,24 @@ async def test_etag_changes_when_a_gate_rises(http: httpx.AsyncClient) -> None:
     assert [await status_after(http, "tagged-gate", "gate", token=token) for token in (5, 9, 9)] == [200, 200, 304]
 
 
+async def test_etag_changes_with_the_checkpoint_but_not_with_a_repeated_save(http: httpx.AsyncClient) -> None:
+    token = (await acquired(http, "tagged-save"))["token"]
+    statuses = [
+        await status_after(http, "tagged-save", "checkpoint", token=token, sequence=sequence, data=data)
+        for sequence, data in ((1, "a"), (2, "b"), (2, "b"), (3, ""))
+    ]
+    assert statuses == [200, 200, 304, 200]
+
+
+async def test_save_with_an_idempotency_key_is_checked_again(http: httpx.AsyncClient) -> None:
+    grant = {"lock_id": (await acquired(http, "saved-again"))["lock_id"], "data": "a"}
+    responses = [
+        await http.post("/v1/checkpoint", json={**grant, "sequence": n}, headers={"Idempotency-Key": f"save-{n}"})
+        for n in (1, 2, 1)
+    ]
+    assert [response.status_code for response in responses] == [200, 200, 409]
+
+
 async def test_free_locks_have_different_etags(http: httpx.AsyncClient) -> None:
     first, second = [await http.post("/v1/get", json={"name": name}) for name in ("tagged-a", "tagged-b")]
     assert first.headers["etag"] != second.headers["etag"]

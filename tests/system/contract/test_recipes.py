@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import time
 from datetime import datetime, timedelta
@@ -17,6 +18,7 @@ import holdfast
 import holdfast.admin
 from holdfast.fencing import TokenTooOld
 from holdfast.v1 import locks_pb2, recipes_pb2
+from holdfast_common.protocol.text.metadata import metadata_bytes
 from tests.router.grpc.calling import Refusal
 from tests.support.polling import until
 from tests.support.seeds import unique_text
@@ -33,7 +35,7 @@ RPCS = {
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-RPCS |= {"gate": RPCS["passgate"], "election": RPCS["getelection"]}
+RPCS |= {"gate": RPCS["passgate"], "election": RPCS["getelection"], "checkpoint": RPCS["savecheckpoint"]}
 
 
 class Refused(Exception):
@@ -66,6 +68,21 @@ class Http:
                     leader = json.loads(line[6:])["leader"]
                     yield leader and (leader["value"], leader["token"])
 
+    async def checkpoints(self, name):
+        """Yield a name's checkpoint from a get, from a list, and then from each event of a watch."""
+
+        def checkpoint_of(state):
+            saved = state["checkpoint"]
+            data = saved and metadata_bytes(saved["data"], saved["data_base64"])
+            return saved and (data, saved["token"], saved["restored"])
+
+        yield checkpoint_of(await self("get", name=name))
+        yield checkpoint_of(*(await self.client.get("/v1/locks", params={"prefix": name})).json()["locks"])
+        async with self.client.stream("GET", "/v1/watch", params={"name": name}) as response:
+            async for line in response.aiter_lines():
+                if line.startswith("data: "):
+                    yield checkpoint_of(json.loads(line[6:]))
+
     async def close(self):
         await self.client.aclose()
 
@@ -83,6 +100,8 @@ class Grpc:
             fields["grant"] = {"lock_id": fields.pop("lock_id")}
         for name in [name for name in fields if name.endswith("_ms")]:
             fields[name.removesuffix("_ms")] = f"{fields.pop(name) / 1000}s"
+        if "data" in fields:
+            fields["data"] = base64.b64encode(fields["data"].encode(errors="surrogateescape")).decode()
         if "mode" in fields:
             fields["mode"] = f"LOCK_MODE_{fields['mode'].upper()}"
         kind = self._channel.unary_stream if method.server_streaming else self._channel.unary_unary
@@ -113,6 +132,16 @@ class Grpc:
                 yield (each.leader.value.decode(), each.leader.token) if each.HasField("leader") else None
         except grpc.aio.AioRpcError as error:
             raise _refused(error) from None
+
+    async def checkpoints(self, name):
+        def checkpoint_of(lock):
+            saved = lock.checkpoint
+            return (saved.data, saved.token, saved.restored) if lock.HasField("checkpoint") else None
+
+        yield checkpoint_of((await self._start("get", {"name": name})).lock)
+        yield checkpoint_of(*(await self._start("list", {"prefix": name})).locks)
+        async for each in self._start("watch", {"name": name}):
+            yield checkpoint_of(each.lock)
 
     async def close(self):
         await self._channel.close()
@@ -257,6 +286,54 @@ async def test_gate_rejects_a_lower_token_for_every_interface(call, sdk, name):
         await sdk.gate(name, 6)
 
 
+async def test_checkpoint_shows_in_get_list_and_watch_and_outlives_its_holder(call, sdk, name):
+    async with sdk.lock(name) as lock:
+        await lock.save_checkpoint(b"\xff\x00")
+        saved = (b"\xff\x00", lock.token, False)
+    checkpoints = call.checkpoints(name)
+    assert [await anext(checkpoints) for _ in range(3)] == [saved] * 3
+    grant = await call("acquire", name=name)
+    assert await anext(checkpoints) == saved
+    await call("checkpoint", lock_id=grant["lock_id"], sequence=1, data="é")
+    assert await anext(checkpoints) == ("é".encode(), grant["token"], False)
+    await call("checkpoint", lock_id=grant["lock_id"], sequence=2, data="")
+    assert await anext(checkpoints) is None
+    await checkpoints.aclose()
+
+
+async def test_grpc_saves_binary_data(cluster, sdk, name):
+    call = Grpc(cluster, cluster.api_key)
+    async with sdk.lock(name) as lock:
+        await call("checkpoint", grant={"name": name, "token": lock.token}, sequence=1, data="\udcff")
+        assert await lock.load_checkpoint() == b"\xff"
+    await call.close()
+
+
+async def test_refused_save_keeps_the_checkpoint(call, sdk, name):
+    grant = {"lock_id": (await call("acquire", name=name))["lock_id"]}
+    for _ in range(2):
+        await call("checkpoint", **grant, sequence=5, data="kept")
+    for sequence in (4, 5):
+        facts = await refused("conflict", call("checkpoint", **grant, sequence=sequence, data="late"))
+        assert (facts["highest_sequence"], facts["definite"]) == ("5", "true")
+    for fields in ({}, {"sequence": 0}, {"sequence": 2**53}):
+        await refused("invalid-argument", call("checkpoint", **grant, **fields, data="x"))
+    for data in ("x" * 1025, "é" * 513):
+        await refused("invalid-argument", call("checkpoint", **grant, sequence=6, data=data))
+    await call("release", **grant)
+    await refused("lock-lost", call("checkpoint", **grant, sequence=6, data="ended"))
+    shared = await call("acquire", name=name, mode="shared")
+    await refused("invalid-argument", call("checkpoint", lock_id=shared["lock_id"], sequence=1, data="shared"))
+    assert (await sdk.get(name)).checkpoint.data == b"kept"
+
+
+async def test_save_beyond_a_quota_is_refused(connect, operator, name):
+    call = connect((await operator.create_tenant(name, held=1, metadata_bytes=4)).api_key)
+    grant = {"lock_id": (await call("acquire", name="a"))["lock_id"]}
+    for data in ("large", "new"):
+        await refused("quota-exceeded", call("checkpoint", **grant, sequence=1, data=data))
+
+
 async def test_tree_lock_excludes_its_folder_and_its_files(call, sdk, name):
     folder = f"{{{name}}}/docs"
     grant = await call("acquire", name=folder, tree=True, mode="shared", request_id=name)
@@ -350,6 +427,7 @@ async def test_role_prefix_and_tenant_limit_every_recipe(connect, operator, name
         ("done", {"receipt": run["receipt"]}),
         ("campaign", {"name": "a"}),
         ("proclaim", {"lock_id": run["lock_id"], "value": "x"}),
+        ("checkpoint", {"lock_id": run["lock_id"], "sequence": 1, "data": "x"}),
         ("gate", {"name": "a", "token": 1}),
     ]
     for recipe, fields in changes:
