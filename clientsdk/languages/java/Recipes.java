@@ -212,6 +212,14 @@ public final class Recipes {
         public CompletableFuture<String> lost() {
             return lock.lost();
         }
+
+        public String loadCheckpoint() throws IOException, InterruptedException {
+            return lock.loadCheckpoint();
+        }
+
+        public void saveCheckpoint(String data) throws IOException, InterruptedException {
+            lock.saveCheckpoint(data);
+        }
     }
 
     public static final class Run extends Grant {
@@ -265,16 +273,9 @@ public final class Recipes {
         try {
             change(lock, "/v1/done", receipt);
         } catch (IOException failure) {
-            throw outcomeUnknown(lock.name + " may run again, because its success is not recorded", failure);
+            throw Holdfast.outcomeUnknown(lock.name + " may run again, because its success is not recorded", failure);
         }
         return lock.closeBy(() -> "");
-    }
-
-    private static Holdfast.Problem outcomeUnknown(String text, IOException cause) {
-        String detail = Holdfast.quoted(text + ": " + cause.getMessage());
-        var problem = new Holdfast.Problem(0, "{\"code\": \"outcome-unknown\", \"detail\": " + detail + "}");
-        problem.initCause(cause);
-        return problem;
     }
 
     /** Sends a request that only the lock's holder may make. */
@@ -363,10 +364,10 @@ public final class Recipes {
 
         /** Keeps a skip or a refusal from hiding that this call has used up the window, or may have. */
         void throwIfWindowMayBeUsed(IOException last) throws Holdfast.Problem {
-            if (lock != null && !lock.secret.isEmpty()) throw outcomeUnknown(name + " has not run, but this call has used up its window", last);
+            if (lock != null && !lock.secret.isEmpty()) throw Holdfast.outcomeUnknown(name + " has not run, but this call has used up its window", last);
             if (doubt == null || (isRunning && !isFromRouter(doubt))) return; // The router has found the window unused.
             if (hasEnded(doubt)) throw new Holdfast.LockLost(name, "not-held");
-            throw outcomeUnknown(name + " has not run here, but this call may have used up its window", last == notDue ? doubt : last);
+            throw Holdfast.outcomeUnknown(name + " has not run here, but this call may have used up its window", last == notDue ? doubt : last);
         }
 
         private static boolean hasEnded(IOException failure) {

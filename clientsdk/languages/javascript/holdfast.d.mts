@@ -118,6 +118,12 @@ export interface Lock {
   check(): void
   /** Like `check`, but first reads what the router has sent while the program was busy. */
   confirm(): Promise<void>
+  /** Returns the text that this or an earlier holder has saved last, or `''` if there is none. Rejects with the code
+   * `not-text` if the data is not UTF-8. */
+  loadCheckpoint(): Promise<string>
+  /** Replaces the name's checkpoint with up to 1 KiB of text, or deletes it for `''`. The lock must be exclusive. Saves take
+   * effect in the order of their calls. After the code `outcome-unknown`, one may take effect, but never after a later one. */
+  saveCheckpoint(data: string): Promise<void>
   /** Releases the lock. Call it after a loss, too. */
   release(): Promise<void>
 }
@@ -167,6 +173,18 @@ export interface LockState {
   closed_ms: number
   holders: Holder[]
   marks: Record<string, unknown>[]
+  /** Only an old router leaves it out. */
+  checkpoint?: Checkpoint | null
+}
+
+export interface Checkpoint {
+  data: string
+  /** The data in base64, if it is not UTF-8. */
+  data_base64: string
+  /** The token of the holder that saved it. */
+  token: number
+  /** Whether it comes from a backup, so that later saves may be lost. */
+  restored: boolean
 }
 
 export interface Candidate {

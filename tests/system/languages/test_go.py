@@ -173,10 +173,13 @@ func main() {
         assert running.said() == "{ 0} holdfast: the election has no leader"
 
 
-def test_semaphore_in_the_readme_runs(cluster, tmp_path):
-    first, second, *_ = blocks((CLIENTS / "go/README.md").read_text(), "go")
+def test_semaphore_and_checkpoint_in_the_readme_run(cluster, tmp_path):
+    first, semaphore, checkpoint, *_ = blocks((CLIENTS / "go/README.md").read_text(), "go")
     start = "func main() {\nclient, ctx := holdfast.Client{}, context.Background()\n"
-    source = f"{first.partition('func main')[0]}{start}{second}\nlog.Print(err)\n}}"
+    examples = "".join(f"{{\n{example}log.Print(err)\n}}\n" for example in (semaphore, checkpoint, checkpoint))
+    source = f"{first.partition('func main')[0]}{start}{examples}}}"
     with Program([build_go(source, tmp_path)], cluster) as running:
         assert running.said().startswith("report 7 on ")
+        assert running.said().startswith("continuing after ")
+        assert running.said() == 'continuing after "order 1700"'
         assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.

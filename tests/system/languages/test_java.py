@@ -157,11 +157,14 @@ def test_private_ca_keeps_the_client_certificate_of_the_key_store(command, clust
             server.shutdown()
 
 
-def test_semaphore_in_the_readme_runs(cluster, tmp_path):
-    example = blocks((CLIENTS / "java/README.md").read_text(), "java")[1]
+def test_semaphore_and_checkpoint_in_the_readme_run(cluster, tmp_path):
+    _, semaphore, checkpoint, *_ = blocks((CLIENTS / "java/README.md").read_text(), "java")
+    example = semaphore + 2 * checkpoint
     main = f"public static void main(String[] args) throws Exception {{ var holdfast = new Holdfast(); {example} }}"
     with Program(build(f"import java.time.Duration; class Main {{ {main} }}", tmp_path), cluster) as running:
         assert running.said().startswith("report 7 on ")
+        assert running.said().startswith("continuing after ")
+        assert running.said() == 'continuing after "order 1700"'
         assert running.process.wait(PATIENCE_S) == 0  # Other examples need its permit.
 
 

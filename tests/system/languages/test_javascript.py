@@ -366,6 +366,33 @@ def test_recipes_in_the_readme_run(cluster):
         assert [running.said().split()[0] for _ in range(4)] == ["report", "billing", "led", "(the"]
 
 
+def test_checkpoint_in_the_readme_runs(cluster):
+    example = blocks(CLIENT.with_name("README.md").read_text(), "js")[1]
+    program = f"import {{ Holdfast }} from '{CLIENT}'\nconst holdfast = new Holdfast()\n{2 * example}"
+    with Program(["node", "--input-type=module", "-e", program], cluster) as running:
+        assert running.said().startswith("continuing after ")
+        assert running.said() == 'continuing after "order 1700"'
+        assert running.said() == "(the end)"  # Other examples need its lock.
+
+
+def test_saves_that_are_not_awaited_come_before_a_load_and_the_end_of_the_hold(cluster):
+    program = """
+const work = async (lock) => {
+  lock.saveCheckpoint('a')
+  assert.equal(await lock.loadCheckpoint(), 'a')
+  await assert.rejects(lock.saveCheckpoint(7), /must be a string, got number/)
+  for (const data of 'bcd') lock.saveCheckpoint(data)
+}
+await holdfast.withLock('unawaited/lock', work)
+await holdfast.withClaim({ names: ['unawaited/claim'] }, work)
+await holdfast.once('unawaited/job', { everyMs: 3_600_000 }, work)
+for (const name of ['lock', 'claim', 'job']) {
+  assert.equal((await holdfast.get(`unawaited/${name}`)).checkpoint.data, 'd')
+}
+"""
+    run(program, cluster)
+
+
 TYPED = """
 import { Holdfast, HoldfastError, LockLost, type LockState } from 'holdfast-locks'
 
@@ -375,6 +402,7 @@ const state: LockState = await holdfast.withLock('a', ({ name }) => holdfast.get
 const result = await holdfast.once('job', { everyMs: 1000 }, (run) => run.windowMs)
 const window: number = result.ran ? result.value : 0
 for await (const leader of holdfast.observe('a')) leader?.value.length
+await holdfast.lead('a', async (it) => it.saveCheckpoint(state.checkpoint?.data ?? (await it.loadCheckpoint())))
 await (await holdfast.claim({ prefix: 'a' })).done().catch((error) => error instanceof LockLost && error.reason)
 // @ts-expect-error
 await holdfast.lock('a', { ttl: 5 })

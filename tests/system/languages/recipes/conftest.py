@@ -21,10 +21,10 @@ def command_of(tmp_path_factory):
 def start_in(command_of, cluster):
     """Return a function that starts a language's program, which is killed when the test ends."""
 
-    def start(language, *arguments, url=""):
+    def start(language, *arguments, url="", on=cluster):
         require(*NEEDS[language])
         command = [*command_of(language), *map(str, arguments)]
-        return stack.enter_context(Program(command, cluster, url, PIPE))
+        return stack.enter_context(Program(command, on, url, PIPE))
 
     with ExitStack() as stack:
         yield start

@@ -3,9 +3,12 @@ package main
 import (
 	"bufio"
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"os"
+	"strconv"
+	"strings"
 	"time"
 
 	"example/holdfast"
@@ -72,6 +75,77 @@ func lead(ctx context.Context, name string, args []string) error {
 	return err
 }
 
+func race(ctx context.Context, l *holdfast.Leadership) (err error) {
+	results := make(chan error, 5)
+	for n := 1; n <= 5; n++ {
+		go func(n int) { results <- l.SaveCheckpoint(ctx, strconv.Itoa(n)) }(n)
+		time.Sleep(50 * time.Millisecond)
+	}
+	for n := 1; n <= 5 && err == nil; n++ {
+		err = <-results
+	}
+	return err
+}
+
+func checkpoint(ctx context.Context, name string) error {
+	l, err := client.Election(name).Campaign(ctx, "", holdfast.Options{TTL: time.Minute})
+	if err != nil {
+		return err
+	}
+	for fmt.Println("leading", l.Token); input.Scan(); err = nil {
+		result := "ok"
+		switch command, argument, _ := strings.Cut(input.Text(), " x"); command {
+		case "load":
+			result, err = l.LoadCheckpoint(ctx)
+			result = fmt.Sprintf("x%x", result)
+		case "save":
+			data, _ := hex.DecodeString(argument)
+			err = l.SaveCheckpoint(ctx, string(data))
+		case "invalid":
+			err = l.SaveCheckpoint(ctx, "\xff")
+		case "race":
+			err = race(ctx, l)
+		case "release":
+			l.Release()
+		}
+		var lost *holdfast.LockLost
+		var problem *holdfast.Problem
+		if errors.As(err, &lost) && l.Lost() != "" {
+			result = "lost"
+		} else if errors.As(err, &problem) {
+			result = "error " + problem.Code
+		} else if err != nil {
+			result = "error " + err.Error()
+		}
+		fmt.Println(result)
+	}
+	return nil
+}
+
+func count(ctx context.Context, name string, ttl time.Duration) error {
+	for {
+		err := client.Election(name).Lead(ctx, "", holdfast.Options{TTL: ttl}, func(l *holdfast.Leadership) error {
+			data, err := l.LoadCheckpoint(ctx)
+			if err != nil {
+				return err
+			}
+			loaded, _ := strconv.Atoi(data)
+			fmt.Println("loaded", l.Token, loaded)
+			for value := loaded + 1; value <= loaded+3; value++ {
+				time.Sleep(20 * time.Millisecond)
+				if err := l.SaveCheckpoint(ctx, strconv.Itoa(value)); err != nil {
+					return err
+				}
+				fmt.Println("saved", l.Token, value)
+			}
+			return nil
+		})
+		if err != nil {
+			fmt.Println("failed", err)
+		}
+	}
+}
+
 func show(leader holdfast.Leader, err error) error {
 	if errors.Is(err, holdfast.ErrNoLeader) {
 		fmt.Println("none")
@@ -89,6 +163,10 @@ func run(ctx context.Context, action, name string, args []string) (err error) {
 		return once(ctx, name, args)
 	case "lead":
 		return lead(ctx, name, args)
+	case "checkpoint":
+		return checkpoint(ctx, name)
+	case "count":
+		return count(ctx, name, ms(args[0]))
 	case "leader":
 		return show(client.Election(name).Leader(ctx))
 	}

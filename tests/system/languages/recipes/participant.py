@@ -23,10 +23,24 @@ def lead(client, name, value, ttl_ms):
             time.sleep(0.05)
 
 
+def count(client, name, ttl_ms):
+    while True:
+        try:
+            with client.election(name, ttl=int(ttl_ms) / 1000).campaign() as leadership:
+                token, loaded = leadership.token, int(leadership.load_checkpoint() or 0)
+                print(f"loaded {token} {loaded}", flush=True)
+                for value in range(loaded + 1, loaded + 4):
+                    time.sleep(0.02)
+                    leadership.save_checkpoint(str(value))
+                    print(f"saved {token} {value}", flush=True)
+        except holdfast.HoldfastError as error:
+            print(f"failed {error!r}", flush=True)
+
+
 if __name__ == "__main__":
     try:
         with holdfast.sync.connect() as client:
-            {"once": once, "lead": lead}[sys.argv[1]](client, *sys.argv[2:])
+            {"once": once, "lead": lead, "count": count}[sys.argv[1]](client, *sys.argv[2:])
     except holdfast.NotDue as error:
         print("skipped", str(error.running).lower())
     except holdfast.LockLost:

@@ -10,6 +10,13 @@ and except in Python its message on the next line.
     Prints ``leading TOKEN``. The input ``resign`` is answered with ``resigned``, and a new value with ``proclaimed``.
 ``leader NAME``, ``observe NAME``
     Print ``leader TOKEN xHEX`` with the value in hex, or ``none``. Only Go and Java have these.
+``checkpoint NAME``
+    Prints ``leading TOKEN``, and responds to each input with ``ok``, ``xHEX`` for loaded data, ``lost`` or
+    ``error CODE``. The inputs are ``load``, ``save xHEX``, ``invalid`` to save a string that is not valid text,
+    ``race`` to save 1 to 5 from concurrent callers in this order, and ``release``. Python does not have this.
+``count NAME TTL_MS``
+    Leads again and again, and adds 1 to the checkpoint three times in each term. Prints ``loaded TOKEN VALUE`` and
+    ``saved TOKEN VALUE``, or ``failed`` and the error that has ended a term.
 """
 
 from __future__ import annotations
