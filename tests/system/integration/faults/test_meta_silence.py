@@ -141,6 +141,8 @@ async def test_every_holder_moves_to_a_router_that_started_during_the_outage(
     await eventually(lambda: second.responds("/readyz", 200))
     first.process.kill()
     await second.post("/v1/renew", lock_id=plain["lock_id"], ttl_ms=120_000)
+    await second.post("/v1/checkpoint", lock_id=plain["lock_id"], sequence=1, data="saved")
+    assert (await second.post("/v1/get", name="http"))["checkpoint"]["data"] == "saved"
     await second.post(f"/v1/sessions/{session}/keepalive")
     async with grpc.aio.insecure_channel(second.grpc) as channel:
         renewal = locks_pb2.RenewRequest(grant=types_pb2.GrantRef(lock_id=plain["lock_id"]))
