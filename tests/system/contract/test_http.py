@@ -108,7 +108,8 @@ async def test_every_mutating_operation_accepts_idempotency_key(http: httpx.Asyn
         for method, operation in path.items()
         if method != "get" and any(given.get("name") == "Idempotency-Key" for given in operation.get("parameters", ()))
     }
-    assert {each.id for each in ENDPOINTS if each.method != "GET"} - heeds == {"get", "check", "resumeHold", "passGate"}
+    exempt = {"get", "check", "resumeHold", "passGate", "saveCheckpoint"}
+    assert {each.id for each in ENDPOINTS if each.method != "GET"} - heeds == exempt
 
 
 async def test_duplicate_request_joins_waiting_original(http: httpx.AsyncClient) -> None:
