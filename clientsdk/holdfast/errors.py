@@ -312,7 +312,10 @@ class QuotaExceeded(Rejected):
         if self.which not in _QUOTA_REMEDIES or not text.startswith("the quota"):
             return text
         command = f"holdfast tenant set TENANT --quota {self.which}=N"
-        return f"{_QUOTA_REMEDIES[self.which]}, or ask the operator to raise the quota ('{command}'): {text}"
+        remedy = f"{_QUOTA_REMEDIES[self.which]}, or ask the operator to raise the quota ('{command}')"
+        if self.which == "held":  # Checkpoints never expire, and a holder would need quota to delete one.
+            remedy += ", or delete unused checkpoints ('holdfast locks unmark NAME --checkpoint')"
+        return f"{remedy}: {text}"
 
 
 class ClientClosed(Rejected):
