@@ -26,8 +26,8 @@ class Exit(enum.IntEnum):
 
     OK = 0
     NO = 1
-    """A negative result: ``check`` found a stale token, ``break``, ``renew`` or ``release`` found no holder, or the
-    named object is missing or already exists."""
+    """A negative result: ``check`` found a stale token, ``break``, ``renew``, ``release`` or ``checkpoint`` found no
+    holder, or the named object is missing or already exists."""
     USAGE = 64
     UNAVAILABLE = 69
     LOST = 70

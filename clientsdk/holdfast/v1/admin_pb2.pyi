@@ -1196,16 +1196,18 @@ class DeadlockWaiter(_message.Message):
     def __init__(self, waits_for: _Optional[str] = ..., holds: _Optional[_Iterable[str]] = ..., process: _Optional[_Union[_types_pb2.Process, _Mapping]] = ..., task: _Optional[str] = ..., address: _Optional[str] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., failed: _Optional[bool] = ...) -> None: ...
 
 class UnmarkLockRequest(_message.Message):
-    __slots__ = ("tenant", "name", "reason", "request_id")
+    __slots__ = ("tenant", "name", "reason", "request_id", "checkpoint")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     name: str
     reason: str
     request_id: str
-    def __init__(self, tenant: _Optional[str] = ..., name: _Optional[str] = ..., reason: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
+    checkpoint: bool
+    def __init__(self, tenant: _Optional[str] = ..., name: _Optional[str] = ..., reason: _Optional[str] = ..., request_id: _Optional[str] = ..., checkpoint: _Optional[bool] = ...) -> None: ...
 
 class UnmarkLockResponse(_message.Message):
     __slots__ = ()

@@ -436,7 +436,8 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def UnmarkLock(self, request, context):
-        """Removes the marks of a lock and writes an audit record. Fails with NOT_FOUND if the lock has no marks.
+        """Removes the marks of a lock, or its checkpoint, and writes an audit record. Fails with NOT_FOUND if there is nothing
+        to remove.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

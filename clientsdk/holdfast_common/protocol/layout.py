@@ -256,6 +256,8 @@ class ControllerView(Struct, frozen=True):
     """The number of moves that the cluster has begun."""
     stragglers: dict[int, int] = {}
     """The number of stragglers in each shard group whose leader has reported."""
+    oversized: dict[int, tuple[int, ...]] = {}
+    """The numbers of some tenants whose marks are too large to leave a group, for each group that has such marks."""
 
 
 decode_layout: Final = decoder(Layout)

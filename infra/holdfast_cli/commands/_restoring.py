@@ -42,6 +42,7 @@ def restore_warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -
     warnings = [
         f"API keys that were revoked after {taken_at} work again: revoke them, and repeat other changes of tenants",
         f"offers made after {taken_at} are lost, and work that was done after that is offered again",
+        f"checkpoints are those of the backup, so work that was done after {taken_at} is repeated",
     ]
     if rerun_windows:
         warnings.append(f"a job that ran after {taken_at} can run again in the same window")

@@ -36,6 +36,7 @@ CATALOG: Final = {
     "list": Entry(LOCKS, "inspect.list_", is_scripted=True),
     "check": Entry(LOCKS, "inspect.check", is_scripted=True),
     "break": Entry(LOCKS, "inspect.break_", is_scripted=True),
+    "checkpoint": Entry(LOCKS, "checkpoint.checkpoint", is_scripted=True),
     "jobs": Entry(LOCKS, "jobs.jobs"),
     "top": Entry(LOCKS, "contention.top"),
     "deadlocks": Entry(LOCKS, "deadlocks.deadlocks"),

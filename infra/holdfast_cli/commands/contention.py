@@ -42,6 +42,7 @@ from holdfast_common.protocol.admin.requests import (
     WaiterDetail,
 )
 from holdfast_common.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
+from holdfast_common.protocol.text.metadata import metadata_bytes
 
 from ._parameters import Name, Prefix, tenant_option
 from .admin import Tenant, ask, format_owner
@@ -65,7 +66,7 @@ def history(
     ] = 20,
     as_json: Json = False,
 ) -> int:
-    """Show the holders, waiters and marks of the lock NAME, and its recent holders with the reason each hold ended."""
+    """Show the holders, waiters, marks and checkpoint of the lock NAME, and why each of its recent holds ended."""
     result = ask(lambda admin: admin.history(name, tenant, limit=limit), as_tenant=not tenant)
     if as_json:
         print_json(result)
@@ -108,6 +109,11 @@ def history(
             for each in lock.marks
         ],
     )
+    if saved := lock.checkpoint:
+        data = printable(metadata_bytes(saved.data, saved.data_base64))
+        _print_section(
+            "Checkpoint", ("token", "restored", "data"), [(saved.token, "yes" if saved.restored else "no", data)]
+        )
     _print_section(
         "Last holders",
         ("token", "mode", "ended", "waited", "held for", *_CALLER_COLUMNS, "owner", "reason"),

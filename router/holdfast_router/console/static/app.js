@@ -245,7 +245,7 @@ function summary(scope) {
   const { used, held_quota, tenant, recent, has_rates, coverage } = scope.activity;
   const { refused = null, timeouts = null } = has_rates ? summed(recent) : {};
   // Marks are not locks, but they use the same quota.
-  const marks = (count) => count > 0 && h("dd", {}, h("small", {}, `+ ${about(count)} for offers, jobs, gates`));
+  const marks = (count) => count > 0 && h("dd", {}, h("small", {}, `+ ${about(count)} for offers, jobs, gates, checkpoints`));
   const figure = (name, value, limit, kind, counted = value) =>
     h(
       "div",

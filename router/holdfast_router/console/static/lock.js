@@ -98,6 +98,16 @@ function marks(lock) {
   return panel("Marks", hint("A mark is a value that stays with this name, even while the lock is free."), table("Marks", columns, rows, ""));
 }
 
+function checkpoint({ data, data_base64, token, restored }) {
+  const cells = [
+    [own(data_base64 || data, { class: "own all" }), data_base64 && h("small", { class: "below" }, " in base64, because it is not UTF-8")],
+    String(token),
+    restored ? h("span", { class: "warn" }, "yes, so later saves may have been lost") : "no",
+  ];
+  const columns = [["Data", "aligned"], ["Saved by token", "figure"], ["Restored from a backup"]];
+  return panel("Checkpoint", hint("A holder has saved this for the next one."), table("Checkpoint", columns, [{ key: "checkpoint", cells }], ""));
+}
+
 function endedHolds(scope, past) {
   const limit = rowsOf(scope, PAST_SHOWN, PAST_SHOWN_MAX);
   const rows = past.map((one) => ({
@@ -192,12 +202,14 @@ export const lock = {
         h("a", { href: scope.to("traces", { lock: lock.name, ...rangeOf(scope, "24h").params }) }, "Traces of this lock"),
         lock.holder_count > 0 && action("Break lock …", breakLock),
         lock.marks.length > 0 && action("Remove marks …", unmark),
+        lock.checkpoint && lock.holder_count === 0 && action("Delete checkpoint …", deleteCheckpoint),
       ),
       holders(scope, lock),
       treePanels(scope, found),
       waiters.length > 0 && queue(scope, lock, waiters),
       found.job && jobPanel(scope, found.job, found.runs),
       lock.marks.length > 0 && marks(lock),
+      lock.checkpoint && checkpoint(lock.checkpoint),
       panel("History", endedHolds(scope, past), incidents(scope, found.recorded)),
       audited.length > 0 && panel("Admin actions", auditTable(audited)),
     ];
@@ -220,7 +232,7 @@ function unmark(scope, lock) {
       named(scope, lock.name),
       h("p", {}, `Its marks: ${kindsOf(lock)}.`),
       h("p", {}, "Without a gate, stale fencing tokens are accepted again. Without a window, a job may run twice. Without an " +
-        "offer, the name cannot be claimed by prefix."),
+        "offer, the name cannot be claimed by prefix.", lock.checkpoint && " The checkpoint stays."),
     ],
     fields: [reason()],
     action: "Remove marks",
@@ -231,6 +243,23 @@ function unmark(scope, lock) {
     },
     done: () => "The marks were removed",
     check: "Check whether this page still lists the marks.",
+  });
+}
+
+function deleteCheckpoint(scope, lock) {
+  change(scope, {
+    title: "Delete the checkpoint of this name?",
+    text: [named(scope, lock.name), h("p", {}, "The next holder finds no checkpoint, and may repeat all earlier work. Other marks stay.")],
+    fields: [reason()],
+    action: "Delete checkpoint",
+    danger: true,
+    async request(given) {
+      const hasChanged = JSON.stringify((await reread(scope, lock)).checkpoint) !== JSON.stringify(lock.checkpoint);
+      if (hasChanged) throw refusal("The checkpoint has changed. Cancel, and check it again.");
+      return ["lock.unmark", { tenant: scope.asked, name: lock.name, reason: given.reason, checkpoint: true }];
+    },
+    done: () => "The checkpoint was deleted",
+    check: "Check whether this page still shows the checkpoint.",
   });
 }
 

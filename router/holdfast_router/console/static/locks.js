@@ -70,7 +70,11 @@ export const locks = {
         lock.holders[0] && origin(lock.holders[0]),
         heldFor(lock),
         lock.waiters ? number(lock.waiters) : "",
-        [...(lock.holders.some((one) => one.tree) ? ["tree"] : []), ...lock.marks.map(({ kind }) => (kind === "window" ? "job" : kind))].join(", "),
+        [
+          lock.holders.some((one) => one.tree) && "tree",
+          ...lock.marks.map(({ kind }) => (kind === "window" ? "job" : kind)),
+          lock.checkpoint && "checkpoint",
+        ].filter(Boolean).join(", "),
       ],
     }));
     let empty = "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
