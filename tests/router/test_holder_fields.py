@@ -15,11 +15,11 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
-from holdfast import HolderInfo, LockInfo, MarkInfo, Reason
+from holdfast import CheckpointInfo, HolderInfo, LockInfo, MarkInfo, Reason
 from holdfast._client.info import lock_info
 from holdfast.v1 import types_pb2 as pb
 from holdfast_cli.commands.inspect import _to_lock_info
-from holdfast_common.protocol.frames import HolderView, LockView, MarkKind, MarkView, Mode
+from holdfast_common.protocol.frames import CheckpointView, HolderView, LockView, MarkKind, MarkView, Mode
 from holdfast_common.protocol.process_info import ProcessInfo
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType
 from holdfast_common.protocol.stable_state import stable_state
@@ -51,7 +51,10 @@ VIEW = HolderView(
     deadline=FOREVER,
 )
 MARK = MarkView(kind=MarkKind.WINDOW, value=9, remaining_ms=10_000)
-LOCK = LockView("doc", capacity=11, waiters=12, holders=[VIEW], closed_ms=13_000, held=14, marks=(MARK,))
+CHECKPOINT = CheckpointView(data=b"1700", token=15, restored=True)
+LOCK = LockView(
+    "doc", capacity=11, waiters=12, holders=[VIEW], closed_ms=13_000, held=14, marks=(MARK,), checkpoint=CHECKPOINT
+)
 KEY = ApiKey(id="k1", name="deploy", role="locks", prefix="", salt=b"", digest=b"", created_ms=0)
 TENANT = Tenant(1, "acme", "", "active", "free", 1, PLANS["free"], (KEY,), created_ms=0, changed_ms=0, version=1)
 
@@ -80,10 +83,12 @@ def unset_fields(message: Message) -> set[str]:
 
 
 def lock_with(view: msgspec.Struct, **values: Any) -> LockView:
-    """Return ``LOCK`` with other values in one of the three samples."""
+    """Return ``LOCK`` with other values in one of the samples."""
     changed = msgspec.structs.replace(view, **values)
     if isinstance(changed, LockView):
         return changed
+    if view is CHECKPOINT:
+        return lock_with(LOCK, checkpoint=changed)
     return lock_with(LOCK, holders=[changed]) if view is VIEW else lock_with(LOCK, marks=(changed,))
 
 
@@ -99,16 +104,24 @@ def test_all_interfaces_show_every_field_of_a_lock() -> None:
     state, detail = lock_state(lock), lock_detail(lock, TENANT)
     expected, mark = msgspec.structs.asdict(lock), msgspec.structs.asdict(MARK) | {"kind": "window"}
     expected |= {"holder_count": expected.pop("held"), "marks": [mark]}
+    saved = msgspec.structs.asdict(CHECKPOINT)
+    expected["checkpoint"] = saved | {"data": "1700", "data_base64": ""}
     assert msgspec.to_builtins(state) == expected | {"held": True}
     assert msgspec.to_builtins(detail) == expected
 
-    del expected["closed_ms"], expected["holders"], expected["marks"], mark["remaining_ms"]
+    del expected["closed_ms"], expected["holders"], expected["marks"], expected["checkpoint"], mark["remaining_ms"]
     marks = [pb.Mark(**mark, remaining=Duration(seconds=10))]
-    message = pb.Lock(**expected, closed_for=Duration(seconds=13), marks=marks)
+    message = pb.Lock(**expected, closed_for=Duration(seconds=13), marks=marks, checkpoint=pb.Checkpoint(**saved))
     assert unset_fields(message) | unset_fields(marks[0]) == {"holders"}
     assert lock_of(state) == lock_of(detail) == message
 
-    info = LockInfo(**expected, holders=(), closed_for=13.0, marks=(MarkInfo(**mark, remaining=10.0),))
+    info = LockInfo(
+        **expected,
+        holders=(),
+        closed_for=13.0,
+        marks=(MarkInfo(**mark, remaining=10.0),),
+        checkpoint=CheckpointInfo(**saved),
+    )
     assert lock_info(lock) == _to_lock_info(detail) == info
 
 
@@ -119,11 +132,12 @@ def test_openapi_example_and_typescript_have_every_field() -> None:
         assert set(result.__struct_fields__) == set(example) == set(declared)
 
 
-@pytest.mark.parametrize("view", [LOCK, VIEW, MARK], ids=["lock", "holder", "mark"])
+@pytest.mark.parametrize("view", [LOCK, VIEW, MARK, CHECKPOINT], ids=["lock", "holder", "mark", "checkpoint"])
 def test_every_field_counts_as_a_change_unless_it_is_exempt(view: msgspec.Struct) -> None:
     """If this fails for a new field, add it to ``stable_state`` or to ``NOT_COMPARED``."""
     for name, value in msgspec.structs.asdict(view).items():
-        other = lock_with(view, **{name: not value if isinstance(value, bool) else value * 2})
+        changed = None if value is CHECKPOINT else not value if isinstance(value, bool) else value * 2
+        other = lock_with(view, **{name: changed})
         assert (stable_state(other) == stable_state(LOCK)) == (name in NOT_COMPARED), name
 
 

@@ -52,6 +52,7 @@ def _backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_restore_warns_of_revoked_keys_and_of_a_short_closed_time(closed_ms: int, warns: bool) -> None:
     warnings = restore_warnings(verify_backup(Path("backup")), closed_ms, rerun_windows=False)
     assert any("revoked" in warning for warning in warnings)
+    assert any("checkpoints are those of the backup" in warning for warning in warnings)
     assert any("two clients can hold the same lock" in warning for warning in warnings) == warns
 
 

@@ -19,7 +19,7 @@ from holdfast_common.protocol.status import ClusterStatus, GroupStatus, NodeStat
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.meta import shape
 from holdfast_router.meta.directory import Directory
-from tests.support.tenants import meta_of
+from tests.support.tenants import TENANTS, meta_of
 
 pytestmark = pytest.mark.suite("test-integration")
 
@@ -123,6 +123,14 @@ async def test_leader_zone_waits_until_the_zone_of_a_new_node_is_recorded():
     assert not waiting.done()
     nodes.layout = replace(LAYOUT, nodes=(NodeLayout(1, "one", zone="eu/a"),))
     await waiting
+
+
+def test_tenant_with_an_oversized_tag_is_named_in_a_settled_cluster():
+    view = ControllerView(LAYOUT, 7, 5, (1,), (), {}, (), True, oversized={1: (TENANTS[1].number, 999)})
+    shown = shape.describe(view, "c1", {}, 5, TENANTS)
+    (warning,) = shown.warnings
+    assert f"group 1 keeps a tag of tenant {TENANTS[1].id} " in warning
+    assert (shown.settled, shown.waiting) == (True, [])
 
 
 def test_expired_join_tokens_are_not_listed():

@@ -53,6 +53,7 @@ class Groups:
             lambda tenant: list(range(1, len(self.ends) + 1)),
             lambda tenant, name: (1, 0),
             AdminLimiter({}, lambda: 0.0),
+            list,
         )
 
     async def end(self) -> None:

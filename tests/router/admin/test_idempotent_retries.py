@@ -11,8 +11,9 @@ from holdfast_common.protocol.admin.requests import BROKEN_TOKENS_MAX, BreakLock
 from holdfast_common.protocol.changes import AuditRecord, Note
 from holdfast_common.protocol.errors import Code, Conflict, HoldfastError, NotFound, OutcomeUnknown
 from holdfast_common.protocol.frames import EventKind, Kind, decode_answer_list, decode_group_request, encode
+from holdfast_common.protocol.levels import NEWEST
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
-from holdfast_common.protocol.messages import GroupRecord, Msg, Refusal
+from holdfast_common.protocol.messages import GroupRecord, GroupRole, Msg, Refusal
 from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin.locks import LockAdmin, PriorStateReader
@@ -50,6 +51,7 @@ class Service:
         """The operation kinds that are not delivered."""
         self.late: list[bytes] = []
         """The requests that were not delivered, so that a test can deliver them late."""
+        self.roles = [GroupRole(1, 1, 1, True, NEWEST)]
         self._drawn = 0
         self.metadata: list[MetadataClient] = []
 
@@ -62,7 +64,7 @@ class Service:
         internal = InternalClient(self._submit, loop.time)
         self.metadata.append(MetadataClient(internal, directory, self._draw))
         state_before = PriorStateReader(internal, _groups, _place)
-        return LockAdmin(internal, self.metadata[-1], state_before, _groups, _place, None)
+        return LockAdmin(internal, self.metadata[-1], state_before, _groups, _place, None, lambda: self.roles)
 
     def _draw(self, size: int) -> bytes:
         self._drawn += 1

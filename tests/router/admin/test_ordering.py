@@ -135,7 +135,9 @@ async def test_list_under_a_tag_continues_at_its_position_in_another_group():
         reads.append((group, options.cursor))
         return Answers(bytes([Status.OK]), [0], [0], {0: [[], "7:{t}b"]})
 
-    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: GROUPS, lambda tenant, name: (2, 7), None)
+    admin = LockAdmin(
+        SimpleNamespace(ask=ask), None, None, lambda tenant: GROUPS, lambda tenant, name: (2, 7), None, list
+    )
     cursor = "1/7:{t}a"  # The tag's slot has moved since the previous page.
     for _ in range(2):
         page = await admin.locks(SimpleNamespace(number=1), ListLocks(prefix="{t}", cursor=cursor), charged=False)
@@ -151,7 +153,7 @@ async def test_page_that_needs_many_reads_delays_the_next_sorted_list_of_its_ten
 
     clock = SimpleNamespace(seconds=0.0)
     scans = AdminLimiter(dict.fromkeys((7, 8), SimpleNamespace(rate=100, burst=100)), lambda: clock.seconds)
-    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: [1], None, scans)
+    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda tenant: [1], None, scans, list)
 
     async def page(tenant, *, charged=True):
         return await admin.locks(SimpleNamespace(number=tenant), ListLocks(order="name"), charged=charged)

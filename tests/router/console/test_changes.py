@@ -263,3 +263,31 @@ def test_dialogs_warn_before_an_administrator_is_locked_out(served, browser):
         click(browser, f"{verb} key first")
         browser.one("dialog .problem", warning)
         browser.press("Cancel")
+
+
+def test_checkpoint_is_shown_as_text_and_deleted_only_if_it_is_unchanged(served, browser):
+    def save(data):
+        grant = served.acquire("importer")
+        served.post("/v1/checkpoint", served.shop, lock_id=grant["lock_id"], sequence=1, data=data)
+        served.post("/v1/release", served.shop, lock_id=grant["lock_id"])
+        return str(grant["token"])
+
+    token = save("<b>1700</b>\u202e")
+    browser.sign_in(served.shop)
+    browser.open("locks?prefix=importer")
+    assert [row["Used as"] for row in browser.rows("Locks in use")] == ["checkpoint"]
+    browser.open("lock?name=importer")
+    shown = {"Data": "<b>1700</b><U+202E>", "Saved by token": token, "Restored from a backup": "no"}
+    assert browser.rows("Checkpoint") == [shown]
+    browser.save_screenshot("/tmp/wt/c-ops-shot.png")
+    browser.press("Delete checkpoint")
+    field(browser, "reason").send_keys("unused")
+    save("1800")
+    confirm(browser)
+    browser.one("dialog .problem", "has changed")
+    browser.press("Cancel")
+    browser.one("main td", "1800")
+    browser.press("Delete checkpoint")
+    field(browser, "reason").send_keys("unused", Keys.ENTER)
+    browser.one("main td", "checkpoint: yes")
+    assert served.admin("lock.show", tenant="shop", name="importer")["checkpoint"] is None
