@@ -279,14 +279,13 @@ def test_checkpoint_is_shown_as_text_and_deleted_only_if_it_is_unchanged(served,
     browser.open("lock?name=importer")
     shown = {"Data": "<b>1700</b><U+202E>", "Saved by token": token, "Restored from a backup": "no"}
     assert browser.rows("Checkpoint") == [shown]
-    browser.save_screenshot("/tmp/wt/c-ops-shot.png")
     browser.press("Delete checkpoint")
     field(browser, "reason").send_keys("unused")
     save("1800")
     confirm(browser)
     browser.one("dialog .problem", "has changed")
     browser.press("Cancel")
-    browser.one("main td", "1800")
+    browser.one("main tbody th", "1800")
     browser.press("Delete checkpoint")
     field(browser, "reason").send_keys("unused", Keys.ENTER)
     browser.one("main td", "checkpoint: yes")

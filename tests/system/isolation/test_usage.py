@@ -251,6 +251,19 @@ async def test_removing_marks_is_idempotent_and_is_audited_over_the_frame_stream
     ] * 2
 
 
+async def test_checkpoint_is_deleted_over_grpc_and_only_by_an_administrator(shop: Shop) -> None:
+    lock_id = (await shop.post("acquire", name="cursor"))["lock_id"]
+    await shop.post("checkpoint", lock_id=lock_id, sequence=1, data="1700")
+    await shop.post("release", lock_id=lock_id)
+    worker = await shop.admin.create_key(role="locks")
+    async with holdfast.admin.connect(shop.url, worker.api_key) as works:
+        with pytest.raises(Forbidden):
+            await works.unmark("cursor", checkpoint=True)
+    assert (await shop.admin.lock("cursor")).checkpoint.data == "1700"
+    await shop.rpc("UnmarkLock", name="cursor", checkpoint=True)
+    assert (await shop.admin.lock("cursor")).checkpoint is None
+
+
 async def test_requests_beyond_size_limits_are_rejected(shop: Shop) -> None:
     for most, body in (
         (HISTORY_MAX, {"type": "lock.history", "name": "a"}),
