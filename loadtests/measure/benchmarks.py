@@ -113,6 +113,7 @@ ON_REQUEST = {
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
     "aging": Benchmark(25, "loadtests.soak --connections 100000"),
     "features": Benchmark(3, "loadtests.features --groups 15"),
+    "checkpoints": Benchmark(2, "loadtests.checkpoints"),
 }
 """The benchmarks that run only if they are named, because they take long or their results rarely change."""
 BENCHMARKS = ROUTINE | ON_REQUEST
