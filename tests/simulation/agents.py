@@ -7,7 +7,7 @@ import contextlib
 import copy
 from collections import deque
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from inspect import isfunction
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -17,6 +17,7 @@ from msgspec.msgpack import decode
 
 import holdfast
 from holdfast._client.info import lock_info
+from holdfast._steps.base import StepTransport
 from holdfast._transport.base import CLOSE_TIMEOUT_S
 from holdfast._transport.url import Address
 from holdfast.core.agent.hold import QUERY_TIMEOUT_MS
@@ -44,6 +45,7 @@ from holdfast_common.protocol.limits import WAIT_MS_MAX
 from holdfast_common.protocol.messages import Msg
 from holdfast_common.protocol.security.lockid import LockID
 from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
+from tests.simulation.checkpoints import AgentUser
 from tests.simulation.hung_holders import outlast
 from tests.simulation.processes import ROUTER_PORT, known_by_name
 from tests.simulation.release_plans import AgentEvent, Ending, Reclaim
@@ -105,6 +107,11 @@ class Machine:
         self.agent: Agent
         self.link: KeyTransport
         process.loop.call_later(SWEEP_MS / 1000, self._sweep)
+
+    @cached_property
+    def router_transport(self) -> StepTransport:
+        """The programs' own connection to a router, for the requests that an agent cannot send."""
+        return self.application.machine.new_transport(self.process, "programs")
 
     def _sweep(self) -> None:
         for machine in (self, self._replaced):
@@ -492,6 +499,9 @@ class Program:
 
     async def _stay(self, step: Step, lock: holdfast.Lock) -> None:
         with must_keep(self._application, self._asks[-1:], step):
+            if step.checkpoints:
+                user = AgentUser(self._watch, self._application.machine, self._asks[-1], self._machine.router_transport)
+                await user.act(step.checkpoints)
             await asyncio.sleep(0 if self._application.hurry else step.hold)
         if step.flag:
             self._watch.call()
@@ -646,7 +656,7 @@ class Program:
         for turn in range(4 + step.number):
             # The checks tell acquires apart by their metadata, and would blame a failed one for an earlier one's hold.
             self._what = f"{self._who}.turn {turn}.{what}"
-            await self._hold(step)
+            await self._hold(step if turn == 3 else replace(step, checkpoints=()))  # By then it may be delegated.
         if step.number == 0:
             await self._read(step.name)
 

@@ -8,6 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tests.simulation.checkpoints import HttpUser
 from tests.simulation.lines import Call, Fields, Front, Grpc, Http, NoAnswer, Refused, ask
 from tests.simulation.watch import Terms
 
@@ -233,6 +234,11 @@ class Caller:
         release()
 
     async def _stay(self, step: Step) -> None:
+        if step.checkpoints:
+            asked, machine = self._watch.asked[step.name, self._what], self._application.machine
+            is_exclusive = asked.terms.mode == "exclusive"
+            user = HttpUser(self._watch, machine, step.name, asked.lock.token, is_exclusive=is_exclusive)
+            await user.act(step.checkpoints)
         await asyncio.sleep(0 if self._application.hurry else step.hold)
 
     # Steps.

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 from holdfast_common.protocol.frames import (
@@ -89,6 +90,7 @@ class Entries:
         for each in ours:
             if each.options.steal or each.kind == Kind.FORCE:
                 self._watch.taken_at[each.name] = self._world.now
+        self._watch.checkpoints.check_entry(machine, self._group, ours, partial(row_of, machine))
         self._note_cancels(ours)
         self._excuse_foreign_releases(machine, ours)
         self._check_steals(ours, events)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from holdfast_common.protocol.levels import SERVING_LEVEL
 from tests.simulation.change_plans import draw_changing_plan
+from tests.simulation.checkpoint_plans import reaches_checkpoints, with_checkpoints
 from tests.simulation.disk_plans import with_slow_disks
 from tests.simulation.group_plans import with_group_changes, with_residents
 from tests.simulation.holds import with_limited_renewals
@@ -160,7 +161,10 @@ def kind_of(seed: int) -> str:
 
 def make_plan(seed: int, kind: str = "") -> Plan:
     """Return the plan of a seed. Without a ``kind``, the default mix chooses one."""
-    plan = with_limited_renewals(KINDS[kind or kind_of(seed)].draw(seed))
+    drawn = KINDS[kind or kind_of(seed)]
+    plan = with_limited_renewals(drawn.draw(seed))
     if plan.level < SERVING_LEVEL:
         plan = _sometimes(plan, interrupted_raise=(with_interrupted_raise, 0.5))
+    if drawn.proof != SURVIVED:  # Those plans have few holds, and are about renewals.
+        plan = _sometimes(plan, checkpoints=(with_checkpoints, 0.7 if reaches_checkpoints(plan) else 0.05))
     return plan if plan.founds else _sometimes(plan, memory=(with_shortages, 0.15), rebalancing=(with_rebalancing, 0.3))

@@ -342,13 +342,17 @@ class ClientMachine(Machine):
 
     def connect(self, process: Process, label: str = "sdk") -> Connecting:
         """Create a client. Clients that one process uses at the same time need different labels."""
+        self._link = self.new_transport(process, label)
+        return Connecting(self._link)
+
+    def new_transport(self, process: Process, label: str) -> AsyncTransport:
         rng = self.world.stream(f"{label} of {process.name}")
-        self._link = AsyncTransport(
+        transport = AsyncTransport(
             self.address, self.key, self.timeout_s, None, clock_ms=process.boottime_ms, wall=process.wall_ms, rng=rng,
             lookup=known_by_name,
         )  # fmt: skip
-        self._link.releases_at_exit = False  # at the end of the real process, over the real network
-        return Connecting(self._link)
+        transport.releases_at_exit = False  # at the end of the real process, over the real network
+        return transport
 
     def end(self) -> None:
         """Exit as a real program does: cancel the tasks, then let the SDK clean up over a new connection."""

@@ -5,12 +5,13 @@ client then tries to take all of those as early as it can.
 
 No name may have two holders, and that includes Redis keys that outlast the time for which the new cluster is closed.
 Tokens must rise, no gate may pass an old token, and no job may start twice. Only one restored cluster may start, every
-offer must be claimable, and the old clients must continue to work.
+offer must be claimable, and the old clients must continue to work. Checkpoints are the backup's, with ``restored``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +32,8 @@ from holdfast_shard.founding.drafts import RestoreDraft
 from holdfast_shard.founding.record import Record
 from holdfast_shard.machine import META_GROUP, MetaMachine
 from tests.simulation.callers import clocks
+from tests.simulation.checkpoint_log import NO_CHECKPOINT, Version
+from tests.simulation.checkpoints import SdkUser
 from tests.simulation.disk import SimDisk
 from tests.simulation.failures import NoProgress, Violation
 from tests.simulation.faults import Nemesis
@@ -70,6 +73,7 @@ KEY_TTLS_S = {LONG_KEY: 2 * TTL_S, LASTING_KEY: inf, LATE_KEY: TTL_S}
 """The backup has the first two keys, which outlast the time for which the new cluster is closed."""
 OFFERS = ("restored/0", "restored/1", "restored/2")
 FAULTS = ("kill_leader", "pause_leader", "power_all", "kill_router")
+RESTORED = "a restore brings back the backup's checkpoint"
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +214,9 @@ class Disaster:
         assert nodes[0].node is not None
         self._watch = Watch(world, nodes[0].node.formation)
         """The clients' beliefs. No log is checked against them, because a restore does lose acknowledged grants."""
+        self._old_watch = logs._watch
+        """The old cluster's checks, which follow its checkpoints."""
+        self._backed_up: dict[str, Version] = {}
         self._held: dict[str, holdfast.Lock] = {}
         self._passed: dict[str, int] = {}
         self._ran: list[str] = []
@@ -228,6 +235,8 @@ class Disaster:
         before_backup()
         with TemporaryDirectory() as folder:
             self._back_up(Path(folder) / "backup")
+            self._backed_up = self._old_watch.checkpoints.latest()
+            cut_off.do(self._save(cut_off, f"restore: early of {cut_off.machine.host}"))
             for each in (cut_off, connected):
                 each.do(self._work(each, "late"))
             if self._how.has_keys:
@@ -261,9 +270,13 @@ class Disaster:
         self._held[name] = await program.hold(name)
         self._passed[name] = self._held[name].token
         assert await program.passes(name, self._passed[name])
+        await self._save(program, name)
         for job in (f"{name}, job", f"{name}, retried"):
             await program.runs(job)
             self._ran.append(job)
+
+    async def _save(self, program: _Program, name: str) -> None:
+        await SdkUser(self._old_watch, program.machine, self._held[name]).save()
 
     def _newest(self) -> dict[int, Any]:
         """Return the state machine of each group that has applied the most."""
@@ -382,6 +395,7 @@ class Disaster:
         setting = asyncio.gather(*(program.set_key(name, waits=name != LASTING_KEY) for name in keys))
         locks = await asyncio.gather(*map(program.hold, self._held))
         await setting
+        await self._check_checkpoints(program, locks)
         for lock, (gate, token) in zip(locks, self._passed.items(), strict=True):
             if await program.passes(gate, token - 1):
                 violate("a gate passes no old token", f"{gate} passed {token - 1} after {token} and a restore")
@@ -398,3 +412,21 @@ class Disaster:
         claimed: set[str] = set()
         while claimed != set(OFFERS):
             claimed.add(await program.claim())
+
+    async def _check_checkpoints(self, program: _Program, locks: list[holdfast.Lock]) -> None:
+        """Check that each name has the backup's checkpoint, which is ``restored`` until the next save."""
+
+        async def expect(name: str, version: Version, *, restored: bool) -> None:
+            found = (await _until_answered(partial(program.client.get, name))).checkpoint
+            if found != (holdfast.CheckpointInfo(*version, restored) if version.data else None):
+                self._watch.violate(RESTORED, f"{name} has {found} instead of {version}")
+
+        for name in self._old_watch.checkpoints.latest():
+            await expect(name, self._backed_up.get(name, NO_CHECKPOINT), restored=True)
+        lock = locks[0]
+        if self._backed_up[lock.name].data:
+            self._world.count("state: checkpoint restored")
+            with contextlib.suppress(*TROUBLE):
+                version = Version(self._backed_up[lock.name].data, lock.token)
+                await lock.save_checkpoint(version.data)
+                await expect(lock.name, version, restored=False)

@@ -94,6 +94,19 @@ STATES = (
     "session sealed",
     "wait repeated after its round",
     "lease outlived its leader",
+    # Of checkpoints.
+    "checkpoint deleted",
+    "checkpoint of an earlier holder loaded",
+    "checkpoint saved beside an agent",
+    "checkpoint saved over HTTP",
+    "checkpoint saved through the SDK",
+    "concurrent saves acknowledged",
+    "save cancelled",
+    "save of a shared lock refused",
+    "save of unknown outcome",
+    "save refused below its level",
+    "save with a used number refused",
+    "token used by two savers",
 )
 """The states that the runs with ordinary locks must reach, in addition to every kind of fault."""
 
@@ -132,12 +145,13 @@ RECIPE_STATES = (
     "window finished in one step",
     "work done",
     "work done without waiting",
+    *(f"checkpoint used by {recipe}" for recipe in ("claims", "election", "once", "tree")),
     *(f"{recipe} checked after the faults" for recipe in RECIPE_STEPS),
 )
 """The states that the runs with recipes must reach."""
 
 OUTAGE_STATES = ("lock group down", "meta group down", "another pool down")
-RESTORE_STATES = ("keys restored", "pools restored", "restored by init")
+RESTORE_STATES = ("checkpoint restored", "keys restored", "pools restored", "restored by init")
 
 CHANGE_STATES = (
     *MOMENTS,
@@ -187,6 +201,10 @@ GROUP_STATES = (
     *(f"{kind} watch followed a move" for kind in ("name", "prefix", "tag")),
     *(f"straggler watched by its {kind}" for kind in ("name", "prefix", "tag")),
     "backup with stragglers",
+    "checkpoint listed",
+    "checkpoint moved",
+    "checkpoint of a straggler saved",
+    "checkpoint watched",
     "claimed under a tag whose slot has moved",
     "straggler claimed",
     "straggler listed by a prefix",

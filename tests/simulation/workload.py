@@ -23,6 +23,7 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast_common.protocol.limits import SETTLE_MS_MAX
+from tests.simulation.checkpoints import SdkUser
 from tests.simulation.failures import require
 from tests.simulation.hung_holders import outlast
 from tests.simulation.plan import LEFT_BEHIND, Step
@@ -217,6 +218,11 @@ class SdkWorker:
 
     async def _stay(self, step: Step) -> None:
         with must_keep(self._application, self._watch.asks_in(step, self._what), step):
+            if step.checkpoints:
+                ask = self._watch.asked[step.name, self._what]
+                is_exclusive = ask.terms.mode == "exclusive"
+                user = SdkUser(self._watch, self._application.machine, ask.lock, is_exclusive=is_exclusive)
+                await user.act(step.checkpoints)
             await asyncio.sleep(0 if self._application.hurry else step.hold)
 
     async def _release(self, lock: holdfast.Lock) -> None:
@@ -539,13 +545,15 @@ class SdkWorker:
 
 
 async def judged_get(watch: Watch, name: str, getting: Awaitable[holdfast.LockInfo]) -> holdfast.LockInfo:
-    """Await a ``get``, and check that it shows every lock that was held throughout the call, even with a cache."""
+    """Await a ``get``, and check that it shows the checkpoint and all who held the lock throughout the call."""
     watch.call()
     before = watch.surely_held(name)
     gone = watch.released.copy()
     delegated = watch.delegated.setdefault(name, [None])
     since = len(delegated) - 1
+    version = watch.checkpoints.begin_read(name)
     info = await getting
+    watch.checkpoints.check_state(version, info)
     if info.holders and info.holders[0].delegated:
         # The agent did not answer the recall, and the answer says that the holder is unknown.
         watch.world.count("state: seen as delegated")

@@ -155,6 +155,7 @@ class Claims(Recipe):
             self.reached("claimed under a tag whose slot has moved")
         if not (name in step.names if step.names else order.may_be_claimed(token)):
             self.watch.violate("only open work is claimed", f"{program.who} got {name}: {order}")
+        await self.use_checkpoint(program, step, ask)
         await program.stay(step)
         if not step.number or not name.startswith(self.plan.orders):
             return

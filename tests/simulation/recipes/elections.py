@@ -40,6 +40,7 @@ class Elections(Recipe):
                 seen = await election.leader()
                 if ask.believed and seen != leader:
                     self.watch.unless_excused(ELECTION, leader.token, "what is seen is true", f"{seen}, not {leader}")
+            await self.use_checkpoint(program, step, ask)
             await program.stay(step)
             if step.number == 1:
                 await leadership.resign()

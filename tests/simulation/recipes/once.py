@@ -93,6 +93,7 @@ class Jobs(Recipe):
             if "schedule" in windows and program.application.machine.disturbed_until < began:
                 self._check_own_window(program, job, once.window, wall_s)
             counted_s = program.process.wall_s() + TOLERANCES_S.get(job.every, 0.0)
+            await self.use_checkpoint(program, step, ask)
             await program.stay(step)
             if step.flag:
                 raise JobFailed

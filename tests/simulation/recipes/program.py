@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 import holdfast
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 from holdfast_common.protocol.security.lockid import LockID
+from tests.simulation.checkpoints import SdkUser
 from tests.simulation.failures import NoProgress
 from tests.simulation.loop import Process
 from tests.simulation.plan import Plan, Step
@@ -83,6 +84,13 @@ class Recipe:
 
     def reached(self, state: str) -> None:
         self.world.count(f"state: {state}")
+
+    async def use_checkpoint(self, program: Program, step: Step, ask: Ask) -> None:
+        if step.checkpoints:
+            lock, is_exclusive = ask.lock.lock, ask.terms.mode == "exclusive"
+            user = SdkUser(self.watch, program.application.machine, lock, is_exclusive=is_exclusive)
+            await user.act(step.checkpoints)
+            self.reached(f"checkpoint used by {step.recipe}")
 
     async def expect(self, condition: Callable[[], object], rule: str, text: str | Callable[[], str]) -> None:
         deadline = self.world.now + SOON_S

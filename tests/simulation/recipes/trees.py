@@ -32,6 +32,7 @@ class Trees(Recipe):
                 if ask.believed and other.believed:
                     self._check_beside(ask, other)
             self._asks.append(ask)
+            await self.use_checkpoint(program, step, ask)
             await program.stay(step)
 
         lock = program.client.lock(

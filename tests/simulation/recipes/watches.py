@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import holdfast
 from holdfast_common.protocol.frames import MarkKind, Mode
 from holdfast_common.protocol.names import has_tag
+from tests.simulation.checkpoint_log import NO_CHECKPOINT, Version, reported_version, version_in
 from tests.simulation.entries import row_of
 from tests.simulation.plan import Plan, Step
 from tests.simulation.recipes.program import Program, Recipe
@@ -41,6 +42,7 @@ PAGES = (1, 1, 2, 1000)
 class State(NamedTuple):
     tokens: frozenset[int] = frozenset()
     marks: frozenset[tuple[str, int]] = frozenset()
+    checkpoint: Version = NO_CHECKPOINT
 
 
 FREE = State()
@@ -103,6 +105,8 @@ class Watches(Recipe):
         """Return the position of the reported state among the name's versions from ``first`` on."""
         state, versions = _reported_state(info), self._versions[info.name]
         self.world.note(f"{who} sees {info.name} as {state}")
+        if info.checkpoint is not None:
+            self.reached("checkpoint listed" if rule == TRUE else "checkpoint watched")
         for position in range(first, len(versions)):
             if versions[position].state == state:
                 return position
@@ -184,10 +188,10 @@ def _version_in(machine: LockMachine, group: int, name: str) -> _Version:
         return _Version(FREE, group)
     holds = [hold for hold in lock.holders if hold.mode != Mode.CACHE and not machine._lock_table.has_ended(hold)]
     marks = ((MARKS[mark.kind], mark.value) for mark in (lock.all_marks() if lock.marks else ()) if mark.kind in MARKS)
-    state = State(frozenset(hold.token for hold in holds), frozenset(marks))
+    state = State(frozenset(hold.token for hold in holds), frozenset(marks), version_in(lock))
     return _Version(state, group, any(not hold.key_type for hold in holds))
 
 
 def _reported_state(info: holdfast.LockInfo) -> State:
     marks = ((mark.kind, mark.value) for mark in info.marks if mark.kind in MARKS.values())
-    return State(frozenset(holder.token for holder in info.holders), frozenset(marks))
+    return State(frozenset(holder.token for holder in info.holders), frozenset(marks), reported_version(info))
