@@ -83,14 +83,18 @@ class StragglerSearch:
         locks = busy_locks(self._lock_table, slot)
         busy, lasting = set(map(key_of_lock, locks)), lasting_keys(self._lock_table, locks, pause_ms, clock)
         surplus = self._transfer.surplus_keys(slot, busy)
+        # A large tag is usually in use. A pause would only delay its acquires, because it stays even when it is quiet.
+        oversized = surplus | self._transfer.oversized_keys(slot, busy) if busy else surplus
         if ownership.owned[slot]:
-            is_free, pause_helps = not busy and not surplus, bool(busy) and not lasting and not surplus
+            is_free, pause_helps = not busy and not surplus, bool(busy) and not lasting and not oversized
         else:
-            is_free, pause_helps = len(busy) + len(surplus) < len(ownership.stragglers[slot]), len(lasting) < len(busy)
+            is_free = len(busy) + len(surplus) < len(ownership.stragglers[slot])
+            pause_helps = bool(busy - lasting - oversized)
+        can_pause = names <= limits.MOVE_SLOT_ROWS_MAX
         self._oversized.pop(slot, None)
-        if not is_free and (surplus or names > limits.MOVE_SLOT_ROWS_MAX):
-            self._oversized[slot], self._read_again_at[slot] = surplus, clock + READ_AGAIN_MS
-        if pause_helps and clock >= self._pause_failed_at.get(slot, -PAUSE_AGAIN_MS) + PAUSE_AGAIN_MS:
+        if not is_free and (oversized or not can_pause):
+            self._oversized[slot], self._read_again_at[slot] = oversized, clock + READ_AGAIN_MS
+        if pause_helps and can_pause and clock >= self._pause_failed_at.get(slot, -PAUSE_AGAIN_MS) + PAUSE_AGAIN_MS:
             ready.after_pause.append(slot)
         elif is_free:
             ready.now.append(slot)

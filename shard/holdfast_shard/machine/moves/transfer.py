@@ -95,23 +95,42 @@ class Transfer:
 
     def surplus_keys(self, slot: int, busy: Container[int]) -> set[int]:
         """Return a slot's quiet keys whose rows do not fit in one move. Those with fewer rows go first."""
-        locks_by_key: dict[int, list[Lock]] = {}
-        for lock in locks_in(self._lock_table, slot):
-            locks_by_key.setdefault(key_of_lock(lock), []).append(lock)
+        locks_by_key = self._movable_locks(slot)
         rows_left, bytes_left = limits.MOVE_SLOT_ROWS_MAX, limits.MOVE_SLOT_BYTES_MAX
         surplus: set[int] = set()
         sizes = [(sum(map(_rows_of, locks)), key) for key, locks in locks_by_key.items() if key not in busy]
         encodings_left = 2 * rows_left  # This bounds the work on keys that turn out to have too many bytes.
         for rows, key in sorted(sizes):
-            locks, size = locks_by_key[key], bytes_left + 1
+            size = bytes_left + 1
             if rows <= min(rows_left, encodings_left):
-                size = len(encode([*(row for _, row in self._export_marks(locks)), *self._export_keys(locks)]))
+                size = self._encoded_size(locks_by_key[key])
                 encodings_left -= rows
             if size > bytes_left:
                 surplus.add(key)
             else:
                 rows_left, bytes_left = rows_left - rows, bytes_left - size
         return surplus
+
+    def oversized_keys(self, slot: int, keys: Container[int]) -> set[int]:
+        """Return those of a slot's ``keys`` whose marks would not fit in a move even if nothing else left the slot."""
+        return {
+            key
+            for key, locks in self._movable_locks(slot).items()
+            if key in keys
+            if sum(map(_rows_of, locks)) > limits.MOVE_SLOT_ROWS_MAX
+            or self._encoded_size(locks) > limits.MOVE_SLOT_BYTES_MAX
+        }
+
+    def _movable_locks(self, slot: int) -> dict[int, list[Lock]]:
+        """Return a slot's locks that have marks or a Redis key, by their keys."""
+        locks_by_key: dict[int, list[Lock]] = {}
+        for lock in locks_in(self._lock_table, slot):
+            if lock.marks is not None or lock.redis_key is not None:
+                locks_by_key.setdefault(key_of_lock(lock), []).append(lock)
+        return locks_by_key
+
+    def _encoded_size(self, locks: list[Lock]) -> int:
+        return len(encode([*(row for _, row in self._export_marks(locks)), *self._export_keys(locks)]))
 
     # EXPORT.
 
