@@ -10,6 +10,7 @@ import pytest
 from holdfast_common.protocol import limits
 from tests.shard.machine.lockstep import failure, shortened
 from tests.shard.machine.reference_book import PAUSED_MAX
+from tests.shard.machine.reference_moves import SLOT_BYTES_MAX
 from tests.shard.machine.steps import Step
 from tests.shard.machine.traces import trace
 
@@ -29,6 +30,7 @@ def agree(steps: list[Step], freed_max: int, *, short: bool = True) -> None:
     first."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "FREED_PER_ENTRY_MAX", freed_max)
+        patch.setattr(limits, "MOVE_SLOT_BYTES_MAX", SLOT_BYTES_MAX)
         for name in PAUSED_LIMITS:
             patch.setattr(limits, name, PAUSED_MAX)
         error = failure(steps, freed_max)

@@ -17,6 +17,7 @@ import msgspec
 from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.frames import (
     CALLER_PER_OPERATION,
+    CHECKPOINT,
     CHOSEN_CLIENT_MIN,
     DELETED_VERSION,
     FOLLOWS_SLOT_TABLE_NOT_SDK_HELD,
@@ -262,12 +263,14 @@ class World:
                 op.token = FLAGS[step.back]
                 if not op.lease:
                     caller.leases.append(op.seq)
-            case Kind.MARK:
+            case Kind.MARK if step.lease != CHECKPOINT:
                 op.lease, op.token = step.lease, step.back
+            case Kind.UNMARK if step.lease == CHECKPOINT:
+                op.token = CHECKPOINT
             case Kind.SEAL:
                 part = self.reference.session(caller.tenant, op.options.session[:16] if op.options else b"")
                 op.token, op.lease = (part.client.number, part.number + step.back // 2) if part else (0, 0)
-            case Kind.RELEASE | Kind.PROCLAIM | Kind.FINISH:
+            case Kind.RELEASE | Kind.PROCLAIM | Kind.FINISH | Kind.MARK:
                 op.lease = step.lease
                 holders = [hold.token for hold in self.reference.holders((caller.tenant, name))]
                 op.token = back_in(holders or tokens if step.back < 2 else tokens, step.back)

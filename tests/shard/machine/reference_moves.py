@@ -1,14 +1,16 @@
 """The steps of a move in the reference model (``docs/internals/locks.md``, Moving slots).
 
 The model plays both groups: it puts the state of exported names aside, and takes it from there when they return. It
-therefore does not depend on the rows in the machine's export. It knows no limits on size. Request ids do not move with
-a splitting move, because a request must be recognized for the same time wherever its name has been.
+therefore does not depend on the rows in the machine's export. Its only limit on size is the data that leaves a slot.
+Request ids do not move with a splitting move, because a request must be recognized for the same time wherever its name
+has been.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from holdfast_common.protocol import limits
 from holdfast_common.protocol.frames import DELETED_VERSION, MarkKind, Mode, Reason, Status
 from holdfast_common.protocol.limits import SLOTS
 from holdfast_common.protocol.names import has_tag, hash_of, slot_of
@@ -30,6 +32,9 @@ from tests.shard.machine.reference_jobs import Record
 from tests.shard.machine.reference_rows import Client, Hold, Mark, Name, Waiter, kibibytes
 
 OTHER_GROUP = 2
+SLOT_BYTES_MAX = 2040
+"""The value of ``MOVE_SLOT_BYTES_MAX`` in the comparison. It has room for all small rows and 1 KiB of data, but not for
+2 KiB, so the model need not know how rows are encoded."""
 Key = tuple[int, int]
 """A tenant and a hash."""
 
@@ -167,14 +172,32 @@ class Moving:
     def _export_names(self, step: ExportNames) -> None:
         self._book.serve()
         busy = {key_of(name) for slot in step.slots for name in self._taken(slot)}
+        staying = busy.union(*(self._surplus(slot, busy) for slot in step.slots))
         kept = {key for key in self.kept() if key[1] % SLOTS in step.slots}
-        changed = self.owned | {key[1] % SLOTS for key in kept - busy}
+        changed = self.owned | {key[1] % SLOTS for key in kept - staying}
         slots = tuple(slot for slot in step.slots if slot in changed)
         stayed = {key[1] % SLOTS: "pinned" for key in kept if key[1] % SLOTS not in changed}
-        self.stragglers = {key for key in self.stragglers if key[1] % SLOTS not in step.slots} | busy
+        self.stragglers = {key for key in self.stragglers if key[1] % SLOTS not in step.slots} | staying
         self.owned.difference_update(slots)
         self._put_aside(step.move, slots, stayed, [{}, {}])
         self._has_exported_names |= bool(slots)
+
+    def _surplus(self, slot: int, busy: set[Key]) -> set[Key]:
+        """Return the quiet keys of a slot for which a move has no room. Those with fewer rows get it first."""
+        book = self._book
+        rows = [(mark.name, mark.data) for mark in book.marks] + [(name, b"") for name in book.jobs.lapsed]
+        rows += [(hold.name, hold.metadata) for hold in book.holds if hold.key_type]
+        sizes: dict[Key, list[int]] = {}
+        for name, data in rows:
+            if slot_of(*name) == slot and key_of(name) not in busy and name[0] not in book.gone:
+                sizes.setdefault(key_of(name), []).append(len(data))
+        room, surplus = limits.MOVE_SLOT_BYTES_MAX, set()
+        for key in sorted(sizes, key=lambda key: (len(sizes[key]), key)):
+            if sum(sizes[key]) > room:
+                surplus.add(key)
+            else:
+                room -= sum(sizes[key])
+        return surplus
 
     def _request_times(self) -> tuple[dict[tuple[Name, bytes], int], ...]:
         return self._book.ended_requests, self._book.robberies

@@ -6,6 +6,7 @@ import re
 from math import inf
 
 from holdfast_common.protocol.frames import (
+    CHECKPOINT,
     DURATION_BUCKETS,
     Kind,
     MarkKind,
@@ -93,9 +94,11 @@ class Reads:
         marks = sorted(
             [mark.kind, mark.value, mark.until - book.clock if mark.until < inf else 0]
             for mark in book.marks
-            if mark.name == name
+            if mark.name == name and mark.kind != CHECKPOINT
         )
-        return [name[1], book.capacity(name), len(book.queue(name)), holders, closed, len(living), marks]
+        saved = book.mark(name, CHECKPOINT)
+        checkpoint = saved and [saved.data, saved.value, False]
+        return [name[1], book.capacity(name), len(book.queue(name)), holders, closed, len(living), marks, checkpoint]
 
     def _jobs(self, tenant: int) -> list[object]:
         jobs = self._book.jobs
@@ -179,7 +182,7 @@ class Reads:
             (slot_of(*name), name[1]) for name in names if name[0] == tenant and name[1].startswith(asked.name)
         )
         views = [(slot, self._view((tenant, name))) for slot, name in places if (slot, name) > (start, after)]
-        shown = [(slot, view) for slot, view in views if view[2] or view[3] or view[4] or view[6]]
+        shown = [(slot, view) for slot, view in views if view[2] or view[3] or view[4] or view[6] or view[7]]
         limit = page_of(asked)
         cursor = f"{shown[limit - 1][0]}:{shown[limit - 1][1][0]}" if len(shown) >= limit else ""
         return (Status.OK, 0, 0, [[view for _, view in shown[:limit]], cursor])

@@ -84,6 +84,8 @@ class Hold:
     offer: Mark | None = None
     """The offer that the name had when it was claimed."""
     key_type: int = 0
+    last_save: int = 0
+    """The sequence number of its latest save of a checkpoint."""
 
     def has(self, token: int) -> bool:
         return token == self.token or self.token <= token <= self.last_token
@@ -118,6 +120,7 @@ class Mark:
     value: int
     until: float
     """The expiry time, which is infinite for a permanent mark."""
+    data: bytes = b""
 
 
 @dataclass(slots=True)

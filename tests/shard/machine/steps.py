@@ -29,7 +29,8 @@ class Do:
     name: int = 0
     lease: int = 0
     """The client's session to use, or 0 for a plain lease. For MARK it is the kind of mark, and ``back`` is the
-    value. For OPEN it is the limit on uncounted parts, or 0 for a part that counts."""
+    value, except for a checkpoint. For UNMARK, ``CHECKPOINT`` selects that mark. For OPEN it is the limit on uncounted
+    parts, or 0 for a part that counts."""
     back: int = 0
     ttl: int = 1000
     wait: int = 0

@@ -13,7 +13,7 @@ from random import Random
 import msgspec
 
 from holdfast_common.protocol.batches import window_options
-from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
+from holdfast_common.protocol.frames import CHECKPOINT, Kind, MarkKind, Mode, Options, QuotaShare
 from holdfast_common.protocol.levels import COORDINATING_LEVEL, DELEGATING_LEVEL, NEWEST
 from holdfast_common.protocol.recipes import NO_RUN
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType, key_digest
@@ -579,6 +579,46 @@ def jobs_trace(rng: Random, length: int) -> list[Step]:
     for position in sorted(rng.choices(range(len(steps) // 3, len(steps) + 1), k=8), reverse=True):
         steps[position:position] = _job_run(rng, rng.choice(names))
     return steps
+
+
+def checkpoints_trace(rng: Random, length: int) -> list[Step]:
+    """Return any other trace, in which holders and former holders save checkpoints, and operators delete them."""
+    make = rng.choice([trace, trace, coordinating_trace, keys_trace, pauses_trace, splitting_trace, splitting_trace])
+    steps: list[Step] = [Rise()] if rng.random() < 0.9 else []
+    for step in make(rng, 2 * length // 3):
+        steps.append(step)
+        while isinstance(step, Do) and rng.random() < (0.55 if step.kind == Kind.ACQUIRE else 0.3):
+            steps.append(_checkpoint_step(rng, step))
+        if isinstance(step, Move) and step.action == "import" and step.splits and rng.random() < 0.4:
+            steps += _large_checkpoints(rng)
+    return steps
+
+
+def _save(near: Do, sequence: int, data: bytes, back: int = 0) -> Do:
+    return replace(near, kind=Kind.MARK, lease=CHECKPOINT, back=back, options=Options(metadata=data, limit=sequence))
+
+
+def _checkpoint_step(rng: Random, near: Do) -> Step:
+    sequence, data = rng.choice([1, 1, 2, 2, 3, 4]), rng.choice([b"", b"x", b"x", b"y", b"offset", bytes(1024)])
+    if rng.random() < 0.05:
+        sequence, data = rng.choice([(0, data), (-1, data), (1 << 63, data), (sequence, bytes(1025))])
+    near = replace(near, who=rng.choice([near.who, rng.randrange(4)]), late=rng.random() < 0.1)
+    others: list[Step] = [
+        replace(near, kind=Kind.UNMARK, lease=rng.choice([0, CHECKPOINT, CHECKPOINT]), options=None),
+        Look(rng.choice([Kind.GET, Kind.LIST]), near.who, near.name),
+        rng.choice([Swap(), Export(0), Do(Kind.RELEASE, near.who, near.name)]),
+    ]
+    return _save(near, sequence, data, _back(rng)) if rng.random() < 0.7 else rng.choice(others)
+
+
+def _large_checkpoints(rng: Random) -> list[Step]:
+    """Return steps that leave large checkpoints on free names, which share a hash or a slot, and then move them."""
+    pool = rng.choice([("a", "b5239", "{a}c"), PATHS[:3], PATHS[5:7]])
+    names, steps = tuple(NAMES.index(name) for name in rng.sample(pool, 2)), []
+    for name in names:
+        taking = Do(Kind.ACQUIRE, 0, name, back=1, options=Options(steal=True, now=True))
+        steps += [taking, _save(taking, 1, bytes(1024)), Do(Kind.RELEASE, 0, name)]
+    return [*steps, *[Move("export", names, splits=True)] * rng.choice([1, 2])]
 
 
 FRAGMENTS = (
