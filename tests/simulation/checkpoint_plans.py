@@ -44,7 +44,8 @@ def with_checkpoints(plan: Plan) -> Plan:
         if not _holds(step) or step.name not in names or (plan.total and not has_one_name):
             return step
         actions = chance.choices(list(ACTIONS), list(ACTIONS.values()), k=chance.randint(1, 2))
-        return replace(step, checkpoints=("load", *actions)) if chance.random() < STEPS_SHARE else step
+        first = chance.choice(("load", "load", "save"))  # Either may be the one that recalls a delegated hold.
+        return replace(step, checkpoints=(first, *actions)) if chance.random() < STEPS_SHARE else step
 
     def client(before: Client) -> Client:
         if before.redis:
