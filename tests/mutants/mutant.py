@@ -40,6 +40,7 @@ class Promise(enum.StrEnum):
     DURABLE = "what was synced is found again, and nothing is made up"
     WHOLE_SNAPSHOTS = "a snapshot counts when it is whole, or not at all"
     ELECTED = "one leader in a term, and one that has all that was committed"
+    CHECKPOINT = "only the holder changes a checkpoint, and the next one reads the last acknowledged save"
     WINDOW = "a job that is due runs, and once in its window"
     WORK = "offered work stays until it is done, and no longer"
     ALL = "lock_all holds all of its names, and never deadlocks"
