@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast.core.batch import UNAWAITED
-from holdfast.core.call import Call, CleanupCall, LeaseAnswer, LeaseCall, NullWaiter
+from holdfast.core.call import Call, CleanupCall, LeaseAnswer, LeaseCall, LocatingCleanup, NullWaiter
 from holdfast.core.expiry import NOT_RENEWED, expiry_text
 from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
 from holdfast.core.refusals import refusal
@@ -337,17 +337,21 @@ class AdoptedRelease(NullWaiter):
         self._loss = loss
         self._on_shutdown = on_shutdown
         self._started_ms = core.clock()
-        self._needs_settle = not is_confirmed
-        self._send(Kind.CHECK if self._needs_settle else Kind.RELEASE)
+        self._checked_in: GroupClient | None = None
+        """The group in which the CHECK has found an unconfirmed lock."""
+        self._send(Kind.RELEASE if is_confirmed else Kind.CHECK)
 
     def _send(self, kind: Kind) -> None:
         core, grant, self._kind = self._core, self._grant, kind
-        name, token, group = grant.name, grant.token, core.group_of(grant.name)
+        name, token, group = grant.name, grant.token, self._checked_in or core.group_of(grant.name)
         if kind == Kind.CHECK:
             self._unsent_releases[name, token] = self._on_shutdown
-            CleanupCall(core, self, int(kind), name, token)
+            LocatingCleanup(core, self, int(kind), name, token)
             return
-        if self._needs_settle:  # It shares a batch with the release, so that this agent cannot stop between them.
+        if self._checked_in is not None:
+            # The SETTLE shares a batch with the release, so that this agent cannot stop between them. It follows no
+            # redirect, and the client may have dropped that of a straggler while the CHECK waited out an outage.
+            core.expect(name, group)
             group.writes.call(UNAWAITED, int(Kind.SETTLE), name, SDK_HELD, token)
         reason, options = group.loss_report(self._loss)
         # A previous agent that still runs may grant any other lock locally when the process exits.
@@ -356,9 +360,10 @@ class AdoptedRelease(NullWaiter):
 
     def set_result(self, result: Any, /) -> None:
         """Send the next operation, or respond to the process."""
-        grant, (status, _, detail) = self._grant, result
+        grant, (status, group, detail) = self._grant, result
         self._unsent_releases.pop((grant.name, grant.token), None)
         if self._kind == Kind.CHECK and status == Status.OK:
+            self._checked_in = self._core.group(group)
             self._send(Kind.RELEASE)
         elif status == Status.OK or grant.is_released:
             self._reply.set_result(None)

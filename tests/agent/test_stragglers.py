@@ -80,3 +80,24 @@ def test_reclaimed_lock_that_expires_in_an_outage_is_handed_over_in_its_group(ma
     wire.process.on_exit()
     machine.pass_time(TTL_MS)
     assert settled_in == {1}
+
+
+def test_unconfirmed_release_frees_the_lock_although_its_redirect_is_dropped(machine, strand):
+    token = held(first := machine.process(), ttl_ms=TTL_MS).token
+    first.process.held[A, token].disown_for_reclaim()  # An agent does this as it shuts down.
+    machine.settle()
+    strand()
+    machine = after_a_crash(machine)
+    world, refuse = machine.world, machine.world.refuse
+
+    def drop_redirects(group, kinds):
+        if group == 1 and Kind.CHECK in kinds:
+            machine.peer.core.on_group_failed(1)
+        return refuse(group, kinds)
+
+    world.refuse = drop_redirects
+    wire = machine.process()
+    claim(wire, ClaimedHold(A, token, TTL_MS, is_released=True))
+    wire.ask(AgentMsg.RELEASE, Release(A, token))
+    machine.pass_time(TTL_MS / 2)
+    assert not world.held(1, A, token)
