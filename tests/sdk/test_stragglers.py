@@ -74,6 +74,25 @@ async def test_throttled_client_renews_a_straggler_while_the_slots_group_is_down
             service.refuse = lambda *_: None
 
 
+async def test_throttled_client_renews_a_straggler_in_a_group_that_has_forgotten_the_client(service):
+    def refuse(group, kinds):
+        if group == NEW:
+            return Refusal(Code.UNAVAILABLE, "no leader")
+        return Refusal(Code.THROTTLED, "rate", 10_000) if Kind.CHECK in kinds else None
+
+    async with fresh_client(service) as holder, fresh_client(service) as client:
+        lock = await holder.lock(A).acquire()
+        await client.renew(lock.id, 60)
+        table = service.leaders[1].machine._lock_table
+        table.forget_client(table.client(TENANT, client._transport.core.group(1).writes.client))
+        await move(service, A, NEW, client)
+        service.refuse = refuse
+        try:
+            assert await client.renew(lock.id, 60) > 59
+        finally:
+            service.refuse = lambda *_: None
+
+
 async def test_write_that_is_stuck_in_the_slots_group_does_not_block_the_holder(service):
     other = name_in(2, "jobs/other")
     async with fresh_client(service) as client:

@@ -105,6 +105,8 @@ class _RenewalProbe(StandaloneCaller):
     ) -> None:
         if status in (Status.OK, Status.NOT_HELD, Status.CHANGED):
             self._on_found()
+        elif status == Status.UNREGISTERED or (status == Status.MOVED and not redirects_in(detail)):
+            self._on_failed()  # The group has not said whether it has the lock.
 
     def on_error(self, kind: int, error: HoldfastError) -> None:
         self._on_failed()
