@@ -309,10 +309,13 @@ class QuotaExceeded(Rejected):
     def __str__(self) -> str:
         # The remedy is not in ``args``, because the attributes are rebuilt from the start of that text.
         text = super().__str__()
+        command = f"holdfast tenant set TENANT --quota {self.which}=N"
+        raising = f"ask the operator to raise the quota ('{command}')"
+        if text == f"metadata_bytes may be at most {self.limit}":
+            return f"{text}: shorten the metadata or the checkpoint, or {raising}"
         if self.which not in _QUOTA_REMEDIES or not text.startswith("the quota"):
             return text
-        command = f"holdfast tenant set TENANT --quota {self.which}=N"
-        remedy = f"{_QUOTA_REMEDIES[self.which]}, or ask the operator to raise the quota ('{command}')"
+        remedy = f"{_QUOTA_REMEDIES[self.which]}, or {raising}"
         if self.which == "held":  # Checkpoints never expire, and a holder would need quota to delete one.
             remedy += ", or delete unused checkpoints ('holdfast locks unmark NAME --checkpoint')"
         return f"{remedy}: {text}"

@@ -139,3 +139,11 @@ def test_package_exports_every_error_that_callers_can_get() -> None:
     """The errors of fenced stores are the exception, because ``holdfast.fencing`` and its modules export them."""
     offered = {getattr(holdfast, name) for name in holdfast.__all__} | {TokenTooOld, GuardTimeout}
     assert set(kinds()) - offered == BETWEEN_SERVERS | OF_AGENTS
+
+
+def test_quota_on_the_size_of_data_names_the_fix_once() -> None:
+    error = holdfast.QuotaExceeded("metadata_bytes", 16)
+    assert str(error).startswith("metadata_bytes may be at most 16: shorten the metadata or the checkpoint, or ask")
+    for text in (*error.args, str(error)):
+        rebuilt = holdfast.QuotaExceeded(text)
+        assert (rebuilt.which, rebuilt.limit, str(rebuilt)) == ("metadata_bytes", 16, str(error))
