@@ -9,6 +9,7 @@ import pytest
 import holdfast
 import holdfast.sync
 from holdfast import CheckpointInfo, Client
+from holdfast._steps import checkpoint
 from holdfast.testing import Simulation, SyncSimulation
 from holdfast_common.protocol.frames import Kind, Reason
 
@@ -144,6 +145,23 @@ async def test_abandoned_saves_never_undo_a_later_one_of_another_lock_object(
         await later
         await sim.advance(30)
         assert await first.load_checkpoint() == b"later"
+
+
+async def test_late_save_after_a_refused_one_does_not_undo_another_clients_save(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
+    async with client.lock("a", ttl=600) as lock:
+        await lock.save_checkpoint("first")
+        with pytest.raises(holdfast.InvalidArgument):
+            await lock.save_checkpoint("x" * 2000)
+        wire.cut_off_at(Kind.MARK, 2)
+        late = asyncio.create_task(lock.save_checkpoint("late"))
+        await sim.advance(0.1)
+        late.cancel()
+        assert await checkpoint.save(other._transport, "a", lock.token, "later", 1, may_renumber=True) == 2
+        await sim.heal(client)
+        await sim.advance(5)
+        assert await lock.load_checkpoint() == b"later"
 
 
 async def test_own_saves_need_one_request_each(client: Client, wire: Wire) -> None:

@@ -87,14 +87,14 @@ def test_saves_keep_their_numbers_and_their_order(lead, cluster, name):
 
         proxy.errors[PATH] = [BUSY]
         assert save(leader, "retried") == "ok"
-        assert {sequence for sequence, data in proxy.saves if data == "retried"} == {4}
+        assert {sequence for sequence, data in proxy.saves if data == "retried"} == {1}
 
         other = {"name": name, "token": state(cluster, name)["holders"][0]["token"], "sequence": 100, "data": "other"}
         headers = {"Authorization": f"Bearer {cluster.api_key}"}
         httpx.post(cluster.http_url + PATH, json=other, headers=headers).raise_for_status()
         proxy.saves, proxy.delay_s = [], 0.5
         assert reply(leader, "race") == "ok"
-        assert proxy.saves == [(5, "1"), *((100 + number, str(number)) for number in range(1, 6))]
+        assert proxy.saves == [(2, "1"), *((100 + number, str(number)) for number in range(1, 6))]
         assert load(leader) == b"5"
 
         proxy.errors[PATH] = [problem(409, "lock-lost", reason="stolen")]
