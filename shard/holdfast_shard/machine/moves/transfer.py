@@ -240,6 +240,7 @@ class Transfer:
             each for each in locks_in(lock_table, slot) if not has_name(each.tenant.number, slot, each.name)
         ):
             if lock.redis_key is not None:
+                lock_table.notify_changed(lock)  # The key may end before its watchers have reached its new group.
                 self._keys.drop_exported(lock.redis_key)
             for mark in lock.all_marks():
                 lock_table.remove_mark(mark)

@@ -373,6 +373,19 @@ def test_watchers_see_marks_arrive_and_never_see_them_leave(a, b) -> None:
     ]
 
 
+@pytest.mark.parametrize("is_key", [False, True])
+def test_prefix_watchers_learn_that_a_mark_or_a_redis_key_has_left(a, is_key) -> None:
+    if is_key:
+        create(a.one, name=NAME)
+    else:
+        a.one.mark(NAME, MarkKind.GATE, 5)
+    watches = Watches(1, a.machine)
+    watches.on_request("router", 1, WatchRequest("{", True, True, 1), 1)
+    watches.take_notices(1, bool)
+    a.export(1)
+    assert [notice.watched.left for notice in watches.take_notices(1, bool)] == [[NAME]]
+
+
 # Size.
 
 
