@@ -69,7 +69,7 @@ def section(head: str) -> str:
     ("head", "numbers", "count"),
     [
         ("Kinds of messages", Msg, 14),
-        ("Operations", Kind, 30),
+        ("Operations", Kind, 31),
         ("Answers", Status, len(Status)),
         ("Refusals", Code, 15),
     ],
@@ -82,7 +82,7 @@ def test_documented_numbers_match_enums(head: str, numbers: type[enum.IntEnum], 
 
 def test_documented_fields_match_structs() -> None:
     rows = re.findall(r"^\| `(\w+)` \|.*\| `\[(.*)\]` \|$", section("Views"), re.MULTILINE)
-    assert len(rows) == 12
+    assert len(rows) == 13
     for name, fields in rows:
         assert tuple(fields.split(", ")) == getattr(frames, name).__struct_fields__
     options = re.findall(r"`(\w+)`", "".join(re.findall(r"^\| (`.*?) \|", section("Options"), re.MULTILINE)))
