@@ -77,6 +77,8 @@ class Entries:
         self._last_token = 0
         self._acquires: dict[Place, tuple[str, str]] = {}
         """The name and metadata of each accepted acquire."""
+        self._reentrant: dict[int, dict[Place, Kind]] = {}
+        """The reentrant acquires that have got each token at once, and the later releases of that token."""
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
         # A resend gets its stored response even after the name, with the operation's effect, has left the group.
@@ -92,6 +94,7 @@ class Entries:
                 self._watch.taken_at[each.name] = self._world.now
         self._watch.checkpoints.check_entry(machine, self._group, ours, partial(row_of, machine))
         self._note_cancels(ours)
+        self._note_reentries(ours)
         self._excuse_foreign_releases(machine, ours)
         self._check_steals(ours, events)
         self._note_robberies(machine, ours, events)
@@ -129,6 +132,13 @@ class Entries:
                 place = each.place[0], each.token
                 if place in self._acquires:
                     uncancelled[self._acquires[place]].discard((self._group, *place))
+
+    def _note_reentries(self, operations: list[Operation]) -> None:
+        for each in (each for each in operations if each.status == Status.OK):
+            if each.kind == Kind.ACQUIRE and each.options.reentrant:
+                self._reentrant.setdefault(each.answered_token, {})[each.place] = Kind.ACQUIRE
+            elif each.kind == Kind.RELEASE and each.token in self._reentrant:
+                self._reentrant[each.token][each.place] = Kind.RELEASE
 
     def _excuse_foreign_releases(self, machine: LockMachine, operations: list[Operation]) -> None:
         """Let a delegated hold expire if its agent had lost it, and has released it under a new client number."""
@@ -188,7 +198,12 @@ class Entries:
 
     def _check_freed(self, machine: LockMachine, done: Operation) -> None:
         lock = row_of(machine, done.name)
-        if lock is not None and lock.find_hold(done.token) is not None:
+        hold = None if lock is None else lock.find_hold(done.token)
+        if hold is None:
+            return
+        # A session that has acquired a lock again needs one release for each acquire.
+        kinds = [kind for (_, seq), kind in self._reentrant.get(done.token, {}).items() if seq != hold.seq]
+        if hold.acquire_count > kinds.count(Kind.ACQUIRE) + 1 - max(kinds.count(Kind.RELEASE), 1):
             text = f"{done.name} is still held with token {done.token} after {Kind(done.kind).name}"
             self._watch.violate("what was released stays released", text)
 
