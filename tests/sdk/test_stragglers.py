@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
@@ -578,3 +578,21 @@ async def test_watch_needs_no_reads_for_offers_that_have_moved_unchanged(service
         await until(lambda: not any(marked.values()))
         assert Kind.GET not in service.kinds()
         watching.cancel()
+
+
+async def test_prefix_watch_does_not_report_a_lock_without_the_mark_that_it_took_along(service, client, other):
+    lock = await other.lock(A).acquire()
+    async with aclosing(client.watch(prefix="jobs/")) as watch:
+        await until_shows(watch, held=True)
+        for connection in service.welcomed:
+            for leader in service.leaders.values():
+                leader.forget(connection)
+        await other.gate(A, 5)
+        await lock.release()
+        service.hand_over(A, 2)
+        service.refuse = lambda group, kinds: (
+            Refusal(Code.UNAVAILABLE, "busy") if Kind.LIST in kinds and group == 2 else None
+        )
+        service.cut()
+        assert [mark.value for mark in (await until_shows(watch, held=False)).marks] == [5]
+        service.refuse = lambda *_: None

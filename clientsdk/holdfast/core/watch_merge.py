@@ -154,8 +154,8 @@ class Merge:
             if has_left:
                 self._departed.add(name)
             self.core.after(ARRIVAL_MS, partial(self._look_up_unless_arrived, source, name, digest))
-        elif digest is not None and has_left:
-            self.look_up(name)
+        elif digest is not None and (has_left or self.core.owner_of(name).number != source.group):
+            self.look_up(name)  # While reports were lost, the lock may have got a mark and taken it to another group.
         elif digest is not None:
             self.on_view(source, LockView(name, 0, 0, []), is_trusted=False)
 

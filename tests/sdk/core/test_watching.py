@@ -52,6 +52,8 @@ class Core:
     def group_of(self, name: str) -> Any:
         return self._group
 
+    owner_of = group_of
+
     def group(self, number: int) -> Any:
         return self._group
 
