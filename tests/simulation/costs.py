@@ -14,7 +14,7 @@ from typing import NamedTuple
 from holdfast_common.protocol.frames import Kind, Status
 from holdfast_common.protocol.limits import MOVE_SLOT_ROWS_MAX
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.move_records import ExportSlots, ImportSlots, MovedRequest, decode_move_step
+from holdfast_shard.machine.move_records import ExportNames, ExportSlots, ImportSlots, MovedRequest, decode_move_step
 from tests.shard.machine.measures import bytes_of, work_max
 from tests.simulation.entries import Operation
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
@@ -62,7 +62,7 @@ class Costs:
         steps = [decode_move_step(each.options.change) for each in taken]
         imported = (row for step in steps if isinstance(step, ImportSlots) for row in step.rows)
         self._operations.update(row.tenant for row in imported if isinstance(row, MovedRequest))
-        has_moved = any(isinstance(step, ExportSlots | ImportSlots) for step in steps)
+        has_moved = any(isinstance(step, ExportNames | ExportSlots | ImportSlots) for step in steps)
         if machine._lock_table.work_budget.deferred:
             self._watch.world.count("state: work deferred")
         for tenant in TENANTS:
