@@ -57,6 +57,7 @@ class ThreadLockOptions(LockOptions[AnySession], total=False):
 class LockSetOptions(_CommonOptions, total=False):
     ttl: Seconds
     shared: bool
+    skip_held: bool
     lock_delay: Seconds
 
 

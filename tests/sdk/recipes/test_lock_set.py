@@ -12,7 +12,7 @@ import holdfast.admin
 import holdfast.sync
 from holdfast import Client
 from holdfast._client.recipes.lock_set import CONTENDED_MS, LOCK_SET_NAMES_MAX
-from holdfast.testing import Simulation
+from holdfast.testing import Simulation, SyncSimulation
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import Kind, encode
 from holdfast_common.protocol.messages import Msg, Refusal
@@ -126,6 +126,52 @@ async def test_set_accepts_maximum_size_and_rejects_invalid_name_lists(client: C
     for wrong in ([], [*names, "more"], "abc"):
         with pytest.raises(holdfast.InvalidArgument):
             client.lock_all(wrong)
+
+
+async def test_skip_held_acquires_the_free_names_and_concerns_only_those(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
+    async with other.lock("a"), client.lock("c"):
+        async with client.lock_all(NAMES, skip_held=True) as held:
+            assert list(held.tokens) == ["b", "d", "e"]
+            assert all([await other.check(name, token) for name, token in held.tokens.items()])
+            assert (held.name, await held.owned(), await held.locked()) == ("b", True, True)
+            assert "['b', 'd', 'e'] held" in repr(held)
+        assert not await held.locked()
+        assert await in_use(other) == ["a", "c"]
+    assert wire.count(Kind.ACQUIRE) == 1 + len(NAMES)
+    async with held:  # Each acquire tries all names again.
+        assert list(held.tokens) == NAMES
+
+
+async def test_skip_held_raises_at_once_if_no_name_is_free(client: Client, other: Client) -> None:
+    async with other.lock_all(NAMES, shared=True):
+        for wait in (None, 0):
+            with pytest.raises(holdfast.LockTimeout, match="none of its names free"):
+                await client.lock_all(NAMES, skip_held=True, wait=wait).acquire()
+        assert not await client.lock_all(NAMES, skip_held=True).acquire(blocking=False)
+        async with other.lock("f"), client.lock_all([*NAMES, "f"], skip_held=True, shared=True) as held:
+            assert list(held.tokens) == NAMES
+
+
+async def test_skip_held_rejects_a_time_limit(client: Client) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match=r"claim_any\(names, wait=5\)"):
+        client.lock_all(NAMES, skip_held=True, wait=5)
+    with pytest.raises(holdfast.InvalidArgument, match="never waits for a holder"):
+        await client.lock_all(NAMES, skip_held=True).acquire(timeout=5)
+
+
+def test_skip_held_decorates_a_function_in_a_thread() -> None:
+    with SyncSimulation():
+        client = holdfast.sync.connect()
+        rows = client.lock_all(lambda names: names, skip_held=True)
+
+        @rows
+        def work(names: list[str]) -> list[str]:
+            return list(rows.current.tokens)
+
+        with client.lock_all(["a", "b"]):
+            assert work(NAMES) == ["c", "d", "e"]
 
 
 @pytest.mark.parametrize("refusing", [1, 2])
