@@ -65,6 +65,8 @@ class Case:
         self.ttl_s = ttl_s
         self.tenant = way.id.replace("_", "-")
         self.agent = stage.agent
+        self.saves = False
+        """Whether new holders use the lock's checkpoint."""
         self._holders: list[Holder] = []
         self._rivals: list[Rival] = []
         self._stack = contextlib.AsyncExitStack()
@@ -90,6 +92,8 @@ class Case:
         settings = self.stage.settings | ({"HOLDFAST_API_KEY": self.api_key} if self.api_key else {})
         if self.way.has(Trait.AGENT):
             settings["HOLDFAST_URL"] = self.agent.url
+        if self.saves:
+            settings["PYTEST_SAVES"] = "1"
         given = Arguments(NAME, self.ttl_s, wait_s, self.stage.folder / f"{self.way.id}-{number}", self.stage.built)
         holder = Holder(f"holder {number}", self.way, given, environment(**settings), self.stage.prefix, *options)
         self._stack.callback(holder.close)

@@ -170,6 +170,11 @@ EXEMPTIONS = (
         lambda way: way.has(Trait.POLLS),
         "A command that a Redis client sends again is a new command. A key whose reply was lost ends with its TTL.",
     ),
+    Exemption(
+        ("late_save",),
+        lambda way: way.has(Trait.NO_CHECKPOINTS),
+        "Lock sets, the Redis protocol and the clients for PHP, Ruby and the shell have no checkpoints.",
+    ),
 )
 
 

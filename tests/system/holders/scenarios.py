@@ -198,6 +198,25 @@ async def steal_now(case: Case) -> None:
     await case.loses(holder, time.monotonic())
 
 
+@scenario(7, 10)
+async def late_save(case: Case) -> None:
+    """A holder saves, and saves again during the next grant. The next holder of its kind loads the first save."""
+    case.saves = True
+    first = await case.hold()
+    assert (await first.reported("saved", START_S)).details == (), "a new name must have no checkpoint"
+    thief = await case.thief(now=True).granted()
+    result = (await first.reported("saved_late", START_S)).details
+    assert result == ("refused",), f"the late save must be refused, got {result}"
+    await first.ends_with("lost")
+    await thief.release()
+    second = await case.hold()
+    loaded = (await second.reported("saved", START_S)).details
+    assert loaded == (str(first.token),), f"the next holder must load {first.token}, got {loaded}"
+    await second.finish()
+    saved = (await case.client.get(NAME)).checkpoint
+    assert saved == holdfast.CheckpointInfo(str(second.token).encode(), second.token, restored=False)
+
+
 @scenario(7)
 async def loss_before_block(case: Case) -> None:
     """A grant is lost before its block starts. The block raises the loss, and does not acquire the lock again."""

@@ -11,7 +11,7 @@ from .scenarios import SCENARIOS
 from .ways import CLIENTS, ROOT, WAYS, Trait
 
 PAGE = ROOT / "docs" / "guide" / "guarantees.md"
-GUARANTEES = ("one holder", "tokens", "durable", "once", "order", "errors", "losses", "kept", "passed on")
+GUARANTEES = ("one holder", "tokens", "durable", "once", "order", "errors", "losses", "kept", "passed on", "fenced")
 
 
 def scenario_counts() -> dict[str, list[int]]:
@@ -40,13 +40,22 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
         if not count
     ]
     assert unchecked == [
+        ("`lock_all`", "fenced"),
         ("`/v1/hold`, hang up to release", "once"),
         ("`/v1/hold`, hang up to release", "kept"),
         ("HTTP and gRPC: claim", "once"),
         ("Redis protocol: redis-py", "once"),
         ("Redis protocol: redis-py", "order"),
+        ("Redis protocol: redis-py", "fenced"),
         ("Redis protocol: Redisson", "once"),
         ("Redis protocol: Redisson", "order"),
+        ("Redis protocol: Redisson", "fenced"),
+        ("PHP client", "fenced"),
+        ("PHP client without its helper", "fenced"),
+        ("PHP client without its helper, `maxStepMs`", "fenced"),
+        ("Ruby client", "fenced"),
+        ("Ruby client, `max_step`", "fenced"),
+        ("shell client", "fenced"),
     ]
 
 

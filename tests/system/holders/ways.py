@@ -43,6 +43,8 @@ class Trait(enum.Flag):
     """The holder uses HTTP, gRPC or the Redis protocol without any of our clients."""
     ROUTER_RENEWS = enum.auto()
     """The router renews the lock while a stream is open, without a message from the holder: in Ruby for ten minutes."""
+    NO_CHECKPOINTS = enum.auto()
+    """The holder has no call that saves a checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -135,10 +137,12 @@ def _javascript(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE
 
 
 def _php(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE) -> Way:
+    traits |= Trait.NO_CHECKPOINTS
     return Way(way_id, row, _script("php", "program.php", *options), ("check",), traits, needs=("php",))
 
 
 def _ruby(way_id: str, row: str, *options: str, traits: Trait = Trait.NONE) -> Way:
+    traits |= Trait.NO_CHECKPOINTS
     return Way(way_id, row, _script("ruby", "program.rb", *options), ("exception",), traits, needs=("ruby",))
 
 
@@ -178,7 +182,7 @@ def _shell(given: Arguments) -> list[str]:
 _GRANTED = Trait.AGENT | Trait.AGENT_GRANTS
 _RENEWED = Trait.CALLER_RENEWS | Trait.REQUEST_ID
 _SESSION = _RENEWED | Trait.SESSION
-_REDIS = Trait.RAW | Trait.POLLS
+_REDIS = Trait.RAW | Trait.POLLS | Trait.NO_CHECKPOINTS
 
 WAYS = (
     _sdk("asyncio", "asyncio", "lock", "asyncio", is_fast=True),
@@ -200,7 +204,7 @@ WAYS = (
     _sdk("once_without_retry", "`once`", "once_without_retry", "both"),
     *_recipe("claim", "`claim_any`"),
     _sdk("claim_by_name", "`claim_any`", "claim_by_name", "asyncio"),
-    *_recipe("lock_all", "`lock_all`"),
+    *_recipe("lock_all", "`lock_all`", Trait.NO_CHECKPOINTS),
     *_recipe("election", "`election`"),
     *_recipe("tree", "tree lock"),
     _cli("cli", is_fast=True),
@@ -235,5 +239,5 @@ WAYS = (
     _php("php_max_step", "PHP client without its helper, `maxStepMs`", "--no-helper", "--max-step"),
     _ruby("ruby", "Ruby client", traits=Trait.ROUTER_RENEWS),
     _ruby("ruby_max_step", "Ruby client, `max_step`", "--max-step"),
-    Way("shell", "shell client", _shell, ("sigterm",), Trait.COMMAND, needs=("curl",)),
+    Way("shell", "shell client", _shell, ("sigterm",), Trait.COMMAND | Trait.NO_CHECKPOINTS, needs=("curl",)),
 )

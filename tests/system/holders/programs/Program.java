@@ -6,6 +6,16 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.BooleanSupplier;
 
 class Program {
+    static final boolean SAVES = System.getenv("PYTEST_SAVES") != null;
+
+    interface Load {
+        String run() throws IOException, InterruptedException;
+    }
+
+    interface Save {
+        void run(String data) throws IOException, InterruptedException;
+    }
+
     static double now() {
         return System.nanoTime() / 1e9;
     }
@@ -14,13 +24,29 @@ class Program {
         System.out.println(event + " " + at + " " + details);
     }
 
-    static void work(long token, BooleanSupplier held, CompletableFuture<String> lost, Path finish) throws InterruptedException {
+    static String saveLate(Save save) throws IOException, InterruptedException {
+        try {
+            save.run("late");
+            return "ok";
+        } catch (Holdfast.LockLost error) {
+            return "refused";
+        }
+    }
+
+    static void work(long token, BooleanSupplier held, CompletableFuture<String> lost, Load load, Save save, Path finish)
+        throws IOException, InterruptedException {
         report("granted", now(), token);
+        if (SAVES) {
+            var loaded = load.run();
+            save.run(Long.toString(token));
+            report("saved", now(), loaded);
+        }
         lost.thenAccept(reason -> report("lost", now(), "lost " + reason));
         while (!Files.exists(finish)) {
             var at = now();
             if (!held.getAsBoolean()) {
                 report("lost", now(), "held");
+                if (SAVES) report("saved_late", now(), saveLate(save));
                 break;
             }
             report("relies", at, "");
@@ -36,24 +62,25 @@ class Program {
             if (kind.startsWith("once")) {
                 var job = Recipes.Job.every(Duration.ofMillis(200)).withTtl(ttl).withWait(wait);
                 var outcome = new Recipes(holdfast).once(name, kind.equals("once") ? job.withRetry() : job,
-                    run -> work(run.token(), run::held, run.lost(), finish));
+                    run -> work(run.token(), run::held, run.lost(), run::loadCheckpoint, run::saveCheckpoint, finish));
                 return outcome == Recipes.Outcome.RAN ? "ok" : "timeout";
             }
             if (kind.equals("election")) {
                 try (var leadership = new Recipes(holdfast).campaign(name, "java", ttl, wait)) {
-                    work(leadership.token(), leadership::held, leadership.lost(), finish);
+                    work(leadership.token(), leadership::held, leadership.lost(), leadership::loadCheckpoint,
+                        leadership::saveCheckpoint, finish);
                     return leadership.held() ? "ok" : "lost";
                 }
             }
             try (var lock = holdfast.hold(name, ttl, wait)) {
-                work(lock.token(), lock::held, lock.lost(), finish);
+                work(lock.token(), lock::held, lock.lost(), lock::loadCheckpoint, lock::saveCheckpoint, finish);
                 return lock.held() ? "ok" : "lost";
             }
         } catch (Holdfast.LockLost error) {
             return "lost";
         } catch (InterruptedException error) {
             return "cancelled";
-        } catch (IOException error) {
+        } catch (Exception error) {
             var isTimeout = error instanceof Holdfast.Problem problem && "lock-timeout".equals(problem.code());
             return isTimeout ? "timeout" : "error " + error;
         }

@@ -14,7 +14,7 @@ import threading
 import time
 import uuid
 
-from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_of_input, parser, report
+from tests.system.holders.programs.report import CLEAN_UP_S, SAVES, STEP_S, await_end_of_input, parser, report
 
 CALL_S = 5
 PAUSE_S = 0.1
@@ -68,6 +68,12 @@ class Lease:
         raise NotImplementedError
 
     def release(self):
+        raise NotImplementedError
+
+    def load_checkpoint(self):
+        raise NotImplementedError
+
+    def save_checkpoint(self, data, sequence):
         raise NotImplementedError
 
     def finish(self):
@@ -159,6 +165,14 @@ def work(lease):
     return True
 
 
+def save_late(lease):
+    try:
+        lease.repeat(lambda: lease.save_checkpoint("late", 2), PATIENCE_S)
+    except Refused as error:
+        return "refused" if error.code == "lock-lost" else error.code
+    return "ok"
+
+
 def hold(lease):
     try:
         lease.start()
@@ -167,7 +181,13 @@ def hold(lease):
     except Refused as error:
         return "timeout" if error.code in ("lock-timeout", "not-due") and error.definite else f"error {error.code}"
     report("granted", lease.token)
+    if SAVES:
+        loaded = lease.repeat(lease.load_checkpoint, PATIENCE_S)
+        lease.repeat(lambda: lease.save_checkpoint(str(lease.token), 1), PATIENCE_S)
+        report("saved", loaded)
     was_kept = work(lease)
+    if SAVES and not was_kept:
+        report("saved_late", save_late(lease))
     time.sleep(CLEAN_UP_S)
     report("stopped")
     try:

@@ -88,7 +88,16 @@ def acquire(lease, **fields):
     return grant, types_pb2.GrantRef(lock_id=grant.lock_id)
 
 
-class Renewed(Lease):
+class OverGrpc(Lease):
+    def load_checkpoint(self):
+        return call(self, LOCKS, "Get", locks_pb2.GetRequest(name=self.options.name)).lock.checkpoint.data.decode()
+
+    def save_checkpoint(self, data, sequence):
+        request = recipes_pb2.SaveCheckpointRequest(grant=self._grant, data=data.encode(), sequence=sequence)
+        call(self, RECIPES, "SaveCheckpoint", request)
+
+
+class Renewed(OverGrpc):
     """``Acquire``, ``Renew`` and ``Release``."""
 
     def acquire(self):
@@ -133,7 +142,7 @@ class Recipe(Renewed):
             self.release()
 
 
-class KeptAlive(SessionLease):
+class KeptAlive(OverGrpc, SessionLease):
     """A session that ``KeepAlive`` extends."""
 
     def open(self):

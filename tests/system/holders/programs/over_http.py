@@ -68,7 +68,17 @@ def request_of(options):
             return "/v1/acquire", acquire_request(options, tree=kind == "tree", **times)
 
 
-class Granted(Lease):
+class OverHttp(Lease):
+    def load_checkpoint(self):
+        saved = call(self, "/v1/get", {"name": self.options.name})["checkpoint"]
+        return saved["data"] if saved else ""
+
+    def save_checkpoint(self, data, sequence):
+        grant = {"name": self.options.name, "token": self.token}
+        call(self, "/v1/checkpoint", {**grant, "data": data, "sequence": sequence})
+
+
+class Granted(OverHttp):
     """A lock whose grant is an ordinary response."""
 
     def take(self, **fields):
@@ -101,7 +111,7 @@ class Renewed(Granted):
         call(self, "/v1/release", {"lock_id": self._lock_id})
 
 
-class Session(SessionLease):
+class Session(OverHttp, SessionLease):
     def open(self):
         sent_at = time.monotonic()
         created = call(self, "/v1/sessions", {"ttl_ms": self.options.ttl * 1000}, f"session-{self.request_id}")
@@ -167,7 +177,7 @@ def check_kept(event, data):
         raise Refused(data.get("reason") or data["code"], definite=False)
 
 
-class HangUp(Lease):
+class HangUp(OverHttp):
     """``/v1/hold`` in the mode in which hanging up releases the lock. Times count from the arrival of an event."""
 
     def acquire(self):
@@ -189,7 +199,7 @@ class HangUp(Lease):
         self._stream.hang_up()
 
 
-class Resumable(Lease):
+class Resumable(OverHttp):
     """``/v1/hold`` in the mode in which the hold outlasts its connection. Times count from the stream's request."""
 
     def acquire(self):

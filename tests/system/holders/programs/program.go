@@ -26,12 +26,34 @@ func exists(path string) bool {
 	return err == nil
 }
 
-func work(lock *holdfast.Lock, finish string) {
+func saveLate(lock *holdfast.Lock) any {
+	var lost *holdfast.LockLost
+	if err := lock.SaveCheckpoint(context.Background(), "late"); !errors.As(err, &lost) {
+		return err
+	}
+	return "refused"
+}
+
+func work(lock *holdfast.Lock, finish string) error {
 	fmt.Println("granted", now(), lock.Token)
+	_, saves := os.LookupEnv("PYTEST_SAVES")
+	if saves {
+		loaded, err := lock.LoadCheckpoint(lock.Context())
+		if err == nil {
+			err = lock.SaveCheckpoint(lock.Context(), fmt.Sprint(lock.Token))
+		}
+		if err != nil {
+			return err
+		}
+		fmt.Println("saved", now(), loaded)
+	}
 	for !exists(finish) {
 		at := now()
 		if lock.Context().Err() != nil {
 			fmt.Println("lost", now(), "context", lock.Lost())
+			if saves {
+				fmt.Println("saved_late", now(), saveLate(lock))
+			}
 			break
 		}
 		fmt.Println("relies", at)
@@ -39,6 +61,7 @@ func work(lock *holdfast.Lock, finish string) {
 	}
 	time.Sleep(300 * time.Millisecond)
 	fmt.Println("stopped", now())
+	return nil
 }
 
 var errSkipped = errors.New("the job was skipped")
@@ -63,10 +86,7 @@ func run(ctx context.Context, recipe, name string, options holdfast.Options, wor
 func hold(recipe, name string, options holdfast.Options, finish string) string {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
-	err := run(ctx, recipe, name, options, func(lock *holdfast.Lock) error {
-		work(lock, finish)
-		return nil
-	})
+	err := run(ctx, recipe, name, options, func(lock *holdfast.Lock) error { return work(lock, finish) })
 	var lost *holdfast.LockLost
 	var problem *holdfast.Problem
 	switch {

@@ -3,12 +3,20 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { Holdfast, LockLost } from '../../../../clientsdk/languages/javascript/holdfast.mjs'
 
 const [name, ttl, wait, finish, ...flags] = process.argv.slice(2)
+const saves = 'PYTEST_SAVES' in process.env
 const now = () => Number(process.hrtime.bigint()) / 1e9
 const report = (...words) => console.log(words.join(' '))
+
+const resultOfRefusal = (error) => (error instanceof LockLost ? 'refused' : error)
 
 async function work(lock) {
   report('granted', now(), lock.token)
   lock.signal.addEventListener('abort', () => report('lost', now(), 'signal', lock.signal.reason.reason))
+  if (saves) {
+    const loaded = await lock.loadCheckpoint()
+    await lock.saveCheckpoint(String(lock.token))
+    report('saved', now(), loaded)
+  }
   if (flags.includes('long_call')) {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000 * ttl)
     report('returned', now())
@@ -22,6 +30,7 @@ async function work(lock) {
     }
   } catch (error) {
     report('lost', now(), 'check', error.reason)
+    if (saves) report('saved_late', now(), await lock.saveCheckpoint('late').then(() => 'ok', resultOfRefusal))
   }
   await sleep(300)
   report('stopped', now())

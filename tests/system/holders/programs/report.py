@@ -10,6 +10,7 @@ from pathlib import Path
 
 STEP_S = 0.05
 CLEAN_UP_S = 0.3
+SAVES = "PYTEST_SAVES" in os.environ
 
 
 def parser() -> argparse.ArgumentParser:

@@ -15,8 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 import holdfast
 import holdfast.sync
 from tests.system.holders.programs import sdk_shutdowns
-from tests.system.holders.programs.report import CLEAN_UP_S, STEP_S, await_end_of_input, parser, report
-from tests.system.holders.programs.sdk_reports import TIMEOUT_S, check_held, on_lost, reporting_outcome
+from tests.system.holders.programs.report import CLEAN_UP_S, SAVES, STEP_S, await_end_of_input, parser, report
+from tests.system.holders.programs.sdk_reports import (
+    TIMEOUT_S,
+    check_held,
+    on_lost,
+    reporting_late_save,
+    reporting_outcome,
+)
 from tests.system.holders.programs.sdk_variants import OTHER_NAMES, TaskVariants, ThreadVariants, token_of
 
 WINDOW_S = 0.2
@@ -84,6 +90,10 @@ def lose_in_thread(lock, options):
 async def work_in_task(lock, options):
     report_grant(lock, options)
     lock.on_lost(on_lost)
+    if SAVES:
+        loaded = await lock.load_checkpoint()
+        await lock.save_checkpoint(str(lock.token))
+        report("saved", loaded.decode())
 
     async def await_loss(lost):
         reason = await lost
@@ -100,6 +110,9 @@ async def work_in_task(lock, options):
     except asyncio.CancelledError:
         report("lost", "cancellation")
         check_held(lock)
+        if SAVES:
+            with reporting_late_save():
+                await lock.save_checkpoint("late")
         await asyncio.sleep(CLEAN_UP_S)
         if options.max_duration:
             await asyncio.to_thread(hang, options)
@@ -149,6 +162,10 @@ async def run_tasks(options):
 def work_in_thread(lock, options):
     """Work under the lock, either polling or listening for a loss. Doing both could hide a fault in one of them."""
     report_grant(lock, options)
+    if SAVES:
+        loaded = lock.load_checkpoint()
+        lock.save_checkpoint(str(lock.token))
+        report("saved", loaded.decode())
     if options.style == "polls":
         while (is_held := check_held(lock)) and not options.finish.exists():
             time.sleep(STEP_S)
@@ -167,6 +184,9 @@ def work_in_thread(lock, options):
         if is_lost:
             report("lost", "lost")
             check_held(lock)
+    if SAVES and not lock.held:
+        with reporting_late_save():
+            lock.save_checkpoint("late")
     time.sleep(CLEAN_UP_S)
     if options.max_duration:
         hang(options)

@@ -26,6 +26,16 @@ def on_lost(reason):
 
 
 @contextlib.contextmanager
+def reporting_late_save():
+    try:
+        yield
+    except holdfast.LockLost:
+        report("saved_late", "refused")
+    else:
+        report("saved_late", "ok")
+
+
+@contextlib.contextmanager
 def reporting_outcome():
     try:
         yield

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 import time
 
@@ -57,6 +58,14 @@ class Steps(Lease):
         sent_at = time.monotonic()
         self._renew()
         self.await_renewal(sent_at)
+
+    def load_checkpoint(self):
+        return subprocess.check_output([HOLDFAST, "checkpoint", self.options.name], text=True)
+
+    def save_checkpoint(self, data, sequence):
+        environment = os.environ | {"HOLDFAST_LOCK_ID": self._lock_id}
+        if code := subprocess.call([HOLDFAST, "checkpoint", "--save", data], env=environment):
+            raise Refused("lock-lost" if code == 1 else f"exit-{code}", definite=True)
 
     def release(self):
         with translated_errors():
