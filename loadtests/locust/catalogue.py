@@ -15,6 +15,7 @@ SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
     "noisy": ("Quiet", "Flood"),
     "keepalive": ("Keepalive",),
     "inspection": ("Inspection",),
+    "bulk": ("Bulk",),
     "fleet": ("Fleet", "FleetAboveQuota"),
 }
 """The classes in ``scenarios`` that make up each named scenario."""
@@ -22,6 +23,8 @@ INTERFACES: Final = ("sdk", "grpc", "http")
 SHAPES: Final = ("steps", "spike", "soak")
 NOISY_TENANT: Final = 1
 """The index of the tenant that floods the service."""
+VIOLATION: Final = "promise"
+"""The operation name under which a violation is counted."""
 
 
 def user_class(interface: str, scenario: str) -> str:

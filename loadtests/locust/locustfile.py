@@ -28,6 +28,7 @@ from loadtests.locust.catalogue import INTERFACES, NOISY_TENANT, SCENARIOS, user
 from loadtests.locust.figures import Figures
 from loadtests.locust.plans import Turn
 from loadtests.locust.shapes import SHAPES, PlannedShape
+from loadtests.locust.sync_user import SyncUser
 from loadtests.locust.tenants import Administration
 from loadtests.locust.timeline import Row, Timeline, period_of
 
@@ -36,7 +37,7 @@ REPORT = "holdfast"
 
 for _interface in INTERFACES:
     for _scenario in (getattr(scenarios, each) for several in SCENARIOS.values() for each in several):
-        if _interface == "sdk" or not issubclass(_scenario, scenarios.Fleet):
+        if _interface == "sdk" or not issubclass(_scenario, SyncUser):
             _name = user_class(_interface, _scenario.__name__)
             globals()[_name] = type(_name, (_scenario,), {"through": _interface, "__doc__": _scenario.__doc__})
 del _scenario  # Locust would run it as another user class.

@@ -6,8 +6,7 @@ from typing import Any
 
 from holdfast.locust import Grant
 from holdfast.locust._operations import Operations
-
-from .grant_checker import GrantChecker
+from holdfast_cli.bench.grant_checker import GrantChecker
 
 
 class CheckedOperations(Operations):

@@ -205,6 +205,8 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
             parser.error("the fleet scenario must run alone, and through the SDK")
         if options.tenants < 2 or options.seconds < fleet_report.SECONDS_MIN:
             parser.error(f"the fleet scenario needs at least --tenants 2 and --seconds {fleet_report.SECONDS_MIN}")
+    if "bulk" in options.scenario and options.through != ["sdk"]:
+        parser.error("the bulk scenario must run through the SDK, because it calls lock_all")
     if "noisy" in options.scenario and options.tenants < 2:
         parser.error("the noisy scenario needs --tenants 2 or more: a flooding tenant and a quiet one")
     return options

@@ -10,6 +10,7 @@ from collections import Counter
 from typing import ClassVar, Final
 
 from holdfast.locust import Grant, Outcome, RequestFailed
+from holdfast_cli.bench.bulk.names import BulkNames
 
 from . import fleet_mix
 from .catalogue import NOISY_TENANT
@@ -30,6 +31,8 @@ SESSION_LOCKS: Final = 50
 JOBS: Final = 200
 JOB_TRIES: Final = 5
 JOB_S: Final = 0.02
+BULK_NAMES: Final = 128
+BULK_HOLD_S: Final = 0.02
 RNG: Final = random.Random()
 
 
@@ -156,6 +159,24 @@ class Inspection(TenantUser):
             self.count(self.own)
         else:
             self.release(self.acquire(f"{self.own}/cycle"))
+
+
+class Bulk(SyncUser):
+    """A user who takes the free ones of 128 names in one call, like a caller of ``holdfast bench --mode bulk``."""
+
+    def prepare(self) -> None:
+        self._names = BulkNames("load/bulk", self.own, BULK_NAMES)
+
+    def step(self) -> None:
+        contended = self._names.contended(BULK_NAMES)
+        tokens, until_s = self._request("acquire all", names=self._names.own(BULK_NAMES - len(contended)) + contended)
+        try:
+            if fault := self.checker.granted_all(tokens, until_s):
+                self.report_violation(fault)
+            time.sleep(BULK_HOLD_S)
+        finally:
+            self.checker.release_all(tokens)
+            self._request("release all")
 
 
 class Fleet(SyncUser):

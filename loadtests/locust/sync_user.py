@@ -1,4 +1,4 @@
-"""A user that calls ``holdfast.sync`` in its own greenlet, because only that client reads through an agent's cache."""
+"""A user that calls ``holdfast.sync`` in its own greenlet, for an agent's cache and for ``lock_all``."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from .user import TenantUser
 
 
 class SyncUser(TenantUser):
-    """A user who can read locks and hold one at a time. Its latencies include waiting for other greenlets."""
+    """A user who can read locks and hold one lock or set at a time. Its latencies include waiting for other greenlets."""
 
     abstract = True
     uses_cache = False
     _connecting = BoundedSemaphore(4)
     _client: holdfast.sync.Client
+    _lock: holdfast.sync.Lock
 
     def on_stop(self) -> None:
         if self._is_open:
@@ -31,7 +32,7 @@ class SyncUser(TenantUser):
     def _send_to_host(self, verb: str, arguments: dict[str, Any]) -> Result:
         started_s = time.perf_counter()
         try:
-            value = getattr(self, f"_run_{verb}")(**arguments)
+            value = getattr(self, f"_run_{verb.replace(' ', '_')}")(**arguments)
         except HoldfastError as error:
             why = failure_of(error)
             return Result(0, 1000 * (time.perf_counter() - started_s), None, why.code, why.text, why.retry_after_ms)
@@ -50,3 +51,10 @@ class SyncUser(TenantUser):
 
     def _run_release(self, **_: object) -> None:
         self._lock.release()
+
+    def _run_acquire_all(self, names: list[str]) -> tuple[dict[str, int], float]:
+        """Acquire the free names, and return their tokens and the time until which they are valid."""
+        locks = self._lock = self._client.lock_all(names, skip_held=True).acquire()
+        return locks.tokens, time.monotonic() + locks.remaining()
+
+    _run_release_all = _run_release

@@ -12,8 +12,9 @@ from locust.exception import StopUser
 
 from holdfast.locust import HoldfastUser, Outcome, RequestFailed
 from holdfast.locust._target import address_of, grpc_url, without_credentials
+from holdfast_cli.bench.grant_checker import GrantChecker
 
-from .grant_checker import VIOLATION, GrantChecker
+from .catalogue import VIOLATION
 from .operations import CheckedOperations
 
 

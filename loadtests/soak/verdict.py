@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from holdfast.locust import Outcome
+from loadtests.locust.catalogue import VIOLATION
 from loadtests.locust.figures import Figures, Used
-from loadtests.locust.grant_checker import VIOLATION
 from loadtests.locust.timeline import together
 from loadtests.locust.verdict import verbs_of
 

@@ -15,7 +15,7 @@ import pytest
 
 from holdfast.cluster import Shape
 from holdfast_cli.bench import Mode, Report, Spec
-from holdfast_cli.bench.report import CpuPerCycle, Machine
+from holdfast_cli.bench.report import CpuCost, Machine
 from holdfast_cli.bench.work import ServerWork
 from holdfast_common.protocol.limits import NODES_MAX, POOL_FIRST_GROUPS_MAX
 from loadtests.bench import CYCLES
@@ -212,7 +212,7 @@ def test_first_layout_is_the_cluster_that_the_manual_founds() -> None:
 
 
 def bench_file(folder: Path, callers: float, router_us: float, nodes_us: float) -> str:
-    cost = CpuPerCycle(10.0, router_us, nodes_us, 10 + router_us + nodes_us)
+    cost = CpuCost(10.0, router_us, nodes_us, 10 + router_us + nodes_us)
     report = Report(
         Spec(Mode.CYCLE, 1.0, int(callers), 1), 10, 10.0, None, None, None, cost, ServerWork(1.0, 0.5, 1.0, 1.0, 500.0),
         {}, 3, 2, Machine("a processor", 2, 4.0, "Linux", "3.11"), "abc", "today",

@@ -14,7 +14,7 @@ from holdfast.errors import LockTimeout, OutcomeUnknown, Overloaded, QuotaExceed
 from holdfast.locust import Grant, Outcome, RequestFailed
 from holdfast.locust import _grpc as grpc_client
 from holdfast.locust import _sdk as sdk_client
-from loadtests.locust.grant_checker import GrantChecker
+from holdfast_cli.bench.grant_checker import GrantChecker
 from loadtests.locust.operations import CheckedOperations
 
 GRANT = Grant("a", 7, "hf1_x", 130.0)

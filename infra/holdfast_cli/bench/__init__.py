@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from .harness import BenchFailed, measure
+from .harness import measure
 from .report import Report
+from .spawning import BenchFailed
 from .spec import Mode, Spec
 
 __all__ = ["BenchFailed", "Mode", "Report", "Spec", "measure"]

@@ -17,6 +17,7 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -28,6 +29,7 @@ from .spec import LoadShare, Measurements, Mode, Window
 BENCH_TTL_S = 30.0
 PAUSE_AFTER_ERROR_S = 0.05
 _TIMESTAMP = struct.Struct("d")
+_T = TypeVar("_T")
 
 
 class Load:
@@ -141,13 +143,13 @@ def main() -> None:
     """
     share = msgspec.json.decode(sys.stdin.buffer.readline(), type=LoadShare)
     with Path(share.stamp).open("r+b") as file, mmap.mmap(file.fileno(), _TIMESTAMP.size) as last_release:
-        measurements = _run_on_best_loop(_run(share, last_release))
+        measurements = run_on_best_loop(_run(share, last_release))
     # Bypass sys.stdout, which with PYTHONUNBUFFERED may write only part of the data without raising.
     with open(sys.stdout.fileno(), "wb", closefd=False) as output:
         output.write(msgspec.msgpack.encode(measurements))
 
 
-def _run_on_best_loop(coroutine: Coroutine[None, None, Measurements]) -> Measurements:
+def run_on_best_loop(coroutine: Coroutine[None, None, _T]) -> _T:
     try:
         import uvloop  # noqa: PLC0415 - optional; installed with the servers
     except ModuleNotFoundError:

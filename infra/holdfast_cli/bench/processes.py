@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+
+from holdfast.cluster import ClusterStatus
 
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 """The length of a clock tick, the unit in which the kernel reports CPU time."""
@@ -40,6 +43,30 @@ def read_cpu_seconds(pids: Iterable[int]) -> float | None:
             return None
         total += (int(fields[11]) + int(fields[12])) * TICK_S
     return total
+
+
+@dataclass(frozen=True, slots=True)
+class ComponentPids:
+    """The process ids of each component, or ``None`` for a component that runs on another machine."""
+
+    client: list[int]
+    router: list[int] | None
+    nodes: list[int] | None
+
+    @classmethod
+    def from_status(cls, status: ClusterStatus, clients: list[int]) -> ComponentPids:
+        def if_local(pids: list[int]) -> list[int] | None:
+            return pids if pids and all(map(server_is_local, pids)) else None
+
+        nodes = if_local([node.pid for node in status.nodes if node.up])
+        return cls(clients, if_local([status.router.pid]), nodes and with_children(nodes))
+
+    @property
+    def servers(self) -> list[int] | None:
+        return None if self.router is None or self.nodes is None else self.router + self.nodes
+
+    def cpu_seconds(self) -> list[float | None]:
+        return [None if pids is None else read_cpu_seconds(pids) for pids in (self.client, self.router, self.nodes)]
 
 
 class IoCounters(msgspec.Struct, frozen=True):

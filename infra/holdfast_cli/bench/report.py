@@ -11,6 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from holdfast.cluster import ClusterStatus
+
 from .spec import Spec
 from .work import ServerWork
 
@@ -23,8 +25,8 @@ class Quantiles(msgspec.Struct, frozen=True):
     max: float
 
 
-class CpuPerCycle(msgspec.Struct, frozen=True):
-    """User and system CPU time per cycle in microseconds, or ``None`` for processes on other machines."""
+class CpuCost(msgspec.Struct, frozen=True):
+    """User and system CPU µs per cycle or operation, or ``None`` for processes that are elsewhere or have exited."""
 
     client: float | None
     router: float | None
@@ -53,7 +55,7 @@ class Report(msgspec.Struct, frozen=True):
     acquire_ms: Quantiles | None
     cycle_ms: Quantiles | None
     handoff_ms: Quantiles | None
-    cpu_us_per_cycle: CpuPerCycle
+    cpu_us_per_cycle: CpuCost
     work: ServerWork | None
     errors: dict[str, int]
     nodes: int
@@ -72,6 +74,20 @@ def quantiles(ordered_s: Sequence[float]) -> Quantiles | None:
         return round(1000 * ordered_s[min(len(ordered_s) - 1, int(fraction * len(ordered_s)))], 3)
 
     return Quantiles(percentile_ms(0.5), percentile_ms(0.99), round(1000 * ordered_s[-1], 3))
+
+
+def cpu_per_unit(before_s: Sequence[float | None], after_s: Sequence[float | None], units: int) -> CpuCost:
+    """Divide the CPU time between two readings of the client, the router and the nodes by the units of work."""
+    client, router, nodes = (
+        None if before is None or after is None or not units else 1e6 * (after - before) / units
+        for before, after in zip(before_s, after_s, strict=True)
+    )
+    total = None if client is None or router is None or nodes is None else client + router + nodes
+    return CpuCost(*(None if cost is None else round(cost, 1) for cost in (client, router, nodes, total)))
+
+
+def group_count(status: ClusterStatus) -> int:
+    return len({group.group for node in status.nodes for group in node.groups} - {0})
 
 
 def machine() -> Machine:

@@ -14,6 +14,8 @@ class Mode(enum.StrEnum):
     """Each worker acquires and releases its own locks, using a new name for every cycle."""
     CONTENDED = "contended"
     """All workers acquire and release the same lock."""
+    BULK = "bulk"
+    """Each worker acquires many locks in one call. The package `bulk` runs this mode, with its own spec."""
 
 
 class Spec(msgspec.Struct, frozen=True):
@@ -26,12 +28,20 @@ class Spec(msgspec.Struct, frozen=True):
 
     def validate(self) -> None:
         """Raise ``ValueError`` if a field is out of range."""
-        if not 0.1 <= self.seconds <= 3600:
-            raise ValueError(f"seconds must be between 0.1 and 3600, got {self.seconds:g}")
-        if not 1 <= self.concurrency <= 100_000:
-            raise ValueError(f"concurrency must be between 1 and 100000, got {self.concurrency}")
-        if not 1 <= self.processes <= self.concurrency:
-            raise ValueError(f"processes must be between 1 and concurrency ({self.concurrency}), got {self.processes}")
+        check_seconds(self.seconds)
+        check_concurrency(self.concurrency, self.processes)
+
+
+def check_seconds(seconds: float) -> None:
+    if not 0.1 <= seconds <= 3600:
+        raise ValueError(f"seconds must be between 0.1 and 3600, got {seconds:g}")
+
+
+def check_concurrency(concurrency: int, processes: int) -> None:
+    if not 1 <= concurrency <= 100_000:
+        raise ValueError(f"concurrency must be between 1 and 100000, got {concurrency}")
+    if not 1 <= processes <= concurrency:
+        raise ValueError(f"processes must be between 1 and concurrency ({concurrency}), got {processes}")
 
 
 class LoadShare(msgspec.Struct, frozen=True):

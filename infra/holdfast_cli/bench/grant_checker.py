@@ -1,14 +1,10 @@
-"""Check the grants that one load process receives for mutual exclusion and rising tokens."""
+"""Check the grants that a load receives for mutual exclusion and rising tokens."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
-
-VIOLATION: Final = "promise"
-"""The operation name under which a violation is counted."""
 
 
 @dataclass(slots=True)
@@ -20,9 +16,12 @@ class _Name:
     The expiry time is the one that came with the grant. Renewals are ignored, so that no violation is reported wrongly.
     """
 
+    def permits_at(self, now_s: float) -> int:
+        return sum(permits for permits, until_s in self.holders.values() if until_s > now_s)
+
 
 class GrantChecker:
-    """A checker for the grants of one tenant within one process.
+    """A checker for the grants of one tenant.
 
     A holder is added after its grant arrives and removed before its release is sent. Any overlap that the checker sees
     is therefore a real violation.
@@ -34,18 +33,22 @@ class GrantChecker:
 
     def granted(self, name: str, token: int, until_s: float, permits: int = 1, capacity: int = 1) -> str:
         """Record a grant that lasts until ``until_s``. Return the violation that it causes, or an empty string."""
-        seen = self._names.setdefault(name, _Name())
-        now_s = self._clock()
-        held = sum(count for count, until in seen.holders.values() if until > now_s)
+        seen = self._names.get(name) or self._names.setdefault(name, _Name())
+        held = seen.permits_at(self._clock()) if seen.holders else 0
         fault = ""
         if token in seen.holders or held + permits > capacity:
             tokens = ", ".join(map(str, sorted(seen.holders)))
             fault = f"granted twice: {name!r} with token {token} while held by {tokens} ({held} of {capacity} held)"
         elif capacity == 1 and token <= seen.highest:
             fault = f"the token did not increase: {name!r} has {token} after {seen.highest}"
-        seen.highest = max(seen.highest, token)
+        if token > seen.highest:
+            seen.highest = token
         seen.holders[token] = (permits, until_s)
         return fault
+
+    def granted_all(self, tokens: Mapping[str, int], until_s: float) -> str:
+        """Record the grants of a set of locks. Return one violation that they cause, or an empty string."""
+        return min(filter(None, [self.granted(name, token, until_s) for name, token in tokens.items()]), default="")
 
     def holders(self, name: str) -> set[int]:
         """Return the tokens under which the lock is certainly held now."""
@@ -53,7 +56,12 @@ class GrantChecker:
         return {token for token, (_, until_s) in seen.holders.items() if until_s > now_s} if seen else set()
 
     def release(self, name: str, token: int) -> None:
-        self._names[name].holders.pop(token, None)
+        if seen := self._names.get(name):
+            seen.holders.pop(token, None)
+
+    def release_all(self, tokens: Mapping[str, int]) -> None:
+        for name, token in tokens.items():
+            self.release(name, token)
 
     def forget(self, name: str) -> None:
         """Drop the record of a name that will never be granted again."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loadtests.locust.grant_checker import GrantChecker
+from holdfast_cli.bench.grant_checker import GrantChecker
 
 
 class Clock:
