@@ -28,8 +28,10 @@ ERROR_MAX = 0.25
 LAYOUTS = {
     Shape(nodes=6, groups=6): Case(500, routers=4),
     Shape(nodes=4, groups=4): Case(6_000, 10, routers=2),
+    Shape(nodes=4, groups=8): Case(25_000, 512, routers=2),
 }
-"""In the first layout, most operations have their own entry. In the second, every tier combines them."""
+"""In the first layout, most operations have their own entry. In the second, every tier combines them. The
+third has the large calls of ``lock_all``."""
 SCHEDULE = Schedule(turns=1, seconds=20.0, warm_up=2.0)
 
 

@@ -26,6 +26,7 @@ BENCH, STEADY, REQUESTS, LINKS, CHECK = "bench", "steady", "requests", "links", 
 """The benchmarks that belong to the model."""
 PLANNER_NEEDS = STEADY, REQUESTS, LINKS
 SWEEPS = 2000
+LARGE_CALL = 100
 ROUTER_UNITS = ("operation", "batch", "request", "second")
 REPLICA_UNITS = ("operation", "batch", "entry", "sync", "second")
 LEADER_UNITS = ("operation", "batch", "request", "entry")
@@ -142,16 +143,21 @@ def model_of(results: Results) -> Model:
     return fit(measured_of(results), results.setup_of(STEADY).machine.cores)
 
 
-def request_allowance_s(results: Results) -> float:
-    """Return the most CPU time per group request that a router of several groups has needed beyond its prices."""
-    prices = model_of(results).routers[Interface.SDK]
+def router_allowance(results: Results) -> Prices:
+    """Return the prices that cover the most CPU time that a router of several groups has needed beyond the fit.
 
-    def excess_s(row: Measured) -> float:
-        work = _work(row)
-        cores = _cores(row, row.routers_us) - prices.cores(work, row.groups, processes=row.case.routers)
-        return max(cores, 0.0) / (row.groups * work.requests)
+    The excess of small calls is charged to their requests. What then remains of large calls is charged to their
+    operations, because their few requests would get a price that no small call has.
+    """
+    fitted = model_of(results).routers[Interface.SDK]
+    rows = [row for row in fitted_rows(measured_of(results)) if row.groups > 1]
 
-    return max(excess_s(row) for row in fitted_rows(measured_of(results)) if row.groups > 1)
+    def excess(row: Measured, request_s: float = 0.0) -> float:
+        prices = fitted._replace(request=fitted.request + request_s)
+        return max(_cores(row, row.routers_us) - prices.cores(_work(row), row.groups, processes=row.case.routers), 0.0)
+
+    request_s = max(excess(row) / (row.groups * _work(row).requests) for row in rows if row.case.at_once < LARGE_CALL)
+    return Prices(operation=max(excess(row, request_s) / row.case.operations_per_s for row in rows), request=request_s)
 
 
 def request_prices_s(model: Model, bursts: Recorded) -> tuple[float, float]:

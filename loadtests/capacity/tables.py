@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Mapping, Sequence
 
 from holdfast.cluster import Shape
@@ -10,7 +11,7 @@ from loadtests.harness.tables import Recorded
 from loadtests.measure.results import Results
 from loadtests.steady.cases import Interface
 
-from .fitting import CHECK, LINKS, STEADY, fitted_rows, measured_of, model_of, priced_model_of, request_allowance_s
+from .fitting import CHECK, LINKS, STEADY, fitted_rows, measured_of, model_of, priced_model_of, router_allowance
 from .layouts import DEPLOYED, GROWTH_MIN, Layout, Links, Plan, Planner
 from .model import REPLICAS, Clients, Prices
 
@@ -23,6 +24,10 @@ LAYOUT_COLUMNS = (
     "operations/s", "machines", "nodes per machine", "routers per machine", "pools", "`--groups` per pool",
     "routers per pool", "per machine: GB", "syncs/s", "Gbit/s",
 )  # fmt: skip
+ONE_POOL_COLUMNS = {
+    each: each.removesuffix(" per pool") for each in LAYOUT_COLUMNS if each not in ("pools", "routers per pool")
+}
+BULK_CALLS = (1024, 128)
 META_LEADER = "% of a core: meta leader"
 AGENTS = Clients(operations_per_s=2000, interface=Interface.AGENT)
 CLIENTS = (
@@ -44,10 +49,10 @@ GROUP_COUNTS, MACHINE_COUNTS = (DEPLOYED.groups, 8, 12, 15), (3, 4, 6)
 
 
 def planner_of(results: Results) -> Planner:
-    """Return the planner. Its routers get the allowance for each request, and any node may lead the meta group."""
+    """Return the planner. Its routers get the allowance, and any node may lead the meta group."""
     [links] = results.benchmarks[LINKS].tables
-    model, allowance_s = priced_model_of(results), request_allowance_s(results)
-    routers = {name: prices._replace(request=prices.request + allowance_s) for name, prices in model.routers.items()}
+    model, allowance = priced_model_of(results), router_allowance(results)
+    routers = {name: Prices(*map(operator.add, prices, allowance)) for name, prices in model.routers.items()}
     return Planner(model._replace(routers=routers), Links.of(links, META_LEADER), Links.of(links, "router"))
 
 
@@ -84,6 +89,7 @@ def _command(planner: Planner, rate: float) -> str:
         f"--groups {planner.groups}" if planner.groups else f"--pools-max {plan.pools_max} --growth {plan.growth:g}"
     )
     options += "" if interface is Interface.SDK else f" --interface {interface}"
+    options += f" --at-once {planner.clients.at_once}" if planner.clients.at_once > 1 else ""
     return f".venv/bin/python -m loadtests.capacity --operations-per-s {rate:.0f} {options}"
 
 
@@ -106,10 +112,15 @@ def growth_table(planner: Planner) -> str:
         ("Deploy's, with more `processes`", deployed, deployed.fastest(REPLICAS)[1]),
         *(("founded with more groups", new, rate) for rate in ONE_POOL_RATES),
     ]
-    columns = {
-        each: each.removesuffix(" per pool") for each in LAYOUT_COLUMNS if each not in ("pools", "routers per pool")
-    }
-    return _with_commands(loads, "cluster", columns)
+    return _with_commands(loads, "cluster", ONE_POOL_COLUMNS)
+
+
+def batch_table(planner: Planner) -> str:
+    """Return the layouts with which one pool replicates a million operations per second that arrive in large calls."""
+    loads = [
+        (f"{at_once:,}", planner._replace(plan=ONE_POOL, clients=Clients(at_once)), MILLION) for at_once in BULK_CALLS
+    ]
+    return _with_commands(loads, "names per call", ONE_POOL_COLUMNS)
 
 
 def group_table(planner: Planner) -> str:
@@ -168,13 +179,14 @@ def evidence_text(results: Results) -> str:
     (highest, at_once), single = max(loads), max(rate for rate, at_once in loads if at_once == 1)
     groups, spread = max((row.groups, row.case.operations_per_s) for row in rows if row.case.at_once == 1)
     [check] = results.benchmarks[CHECK].tables
-    errors = " and ".join(row[check.columns.index("error")] for row in check.rows)
+    *others, last = (row[check.columns.index("error")] for row in check.rows)
+    errors = f"{', '.join(others)} and {last}"
     failed = [
         f" **The run of `{name}` failed a check.**" for name in (STEADY, CHECK) if results.benchmarks[name].exit_code
     ]
     return (
-        f"**The model's highest measured load is {highest:,} operations per second**, in calls of {at_once} "
-        f"to one group,\nin runs of {turn_s(results):g} s, which do not show that it can be sustained.\n"
+        f"**The model's highest measured load is {highest:,} operations per second**, in calls of {at_once:,},\n"
+        f"in runs of {turn_s(results):g} s, which do not show that it can be sustained.\n"
         f"With single calls it is {single:,}, and {spread:,} with {groups} groups. The model misses "
         f"the servers' CPU time\nby {_fit_errors(results)} on the loads that it was fitted to, and by {errors} on "
         f"other clusters.{''.join(failed)}"
@@ -215,7 +227,7 @@ def _fit_errors(results: Results) -> str:
 
 def price_table(results: Results) -> str:
     """Return the fitted prices, and a sentence on how well the model reproduces the loads that it was fitted to."""
-    model = priced_model_of(results)
+    model, allowance = priced_model_of(results), router_allowance(results)
     roles = {
         "router, SDK": model.routers[Interface.SDK],
         "router, Redis": model.routers[Interface.REDIS],
@@ -232,5 +244,6 @@ def price_table(results: Results) -> str:
         f"A round trip takes {1e3 * model.timing.round_trip_s:.1f} ms on idle cores, and "
         f"{1e3 * model.timing.round_trip_at(Plan().busy):.0f} ms at the planned load. The model misses the "
         f"loads that it was fitted to by {_fit_errors(results)}.\n"
-        f"The layouts add an allowance of {1e6 * request_allowance_s(results):.0f} µs to a router's price per request."
+        f"The layouts add an allowance of {1e6 * allowance.request:.0f} µs to a router's price per request, "
+        f"and {1e6 * allowance.operation:.1f} µs to that per operation."
     )

@@ -17,7 +17,7 @@ from .user import TenantUser
 
 
 class SyncUser(TenantUser):
-    """A user who can read locks and hold one lock or set at a time. Its latencies include waiting for other greenlets."""
+    """A user who can read locks and hold one lock or set. Its latencies include waiting for other greenlets."""
 
     abstract = True
     uses_cache = False

@@ -57,10 +57,11 @@ def unpack_last_release() -> None:
 
 ROUTINE = {
     "bench": Benchmark(2.5, "loadtests.bench --seconds 2.5 --repetitions 5"),
-    "steady": Benchmark(7, "loadtests.steady --turns 5 --seconds 2.5 --warm-up 0.5"),
+    "steady": Benchmark(7.5, "loadtests.steady --turns 5 --seconds 2.5 --warm-up 0.5"),
     "requests": Benchmark(0.8, "loadtests.steady.requests"),
     "keepalives": Benchmark(2.2, "loadtests.keepalives"),
-    "layouts": Benchmark(1.4, "loadtests.capacity.check"),
+    "layouts": Benchmark(2, "loadtests.capacity.check"),
+    "bulk": Benchmark(4, "loadtests.bulk --operations 10000000 --samples 5 --seconds 4", require_etcd),
     "interfaces": Benchmark(
         12,
         "loadtests.interfaces --headline 3 --connections 64 --repetitions 5 --json load-reports/interfaces.json",

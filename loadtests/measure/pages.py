@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from loadtests.bulk.tables import LONG_TITLE
 from loadtests.capacity import tables as capacity
 from loadtests.capacity.fitting import CHECK, PLANNER_NEEDS, REQUESTS, STEADY
 from loadtests.capacity.layouts import Planner
@@ -94,6 +95,12 @@ def speed_text(results: Results) -> str:
     table = summaries.headline(summaries.costs(result.tables), conditions[ETCD])
     subject = f"Medians of {conditions[HEADLINE_SAMPLES]}"
     return f"{table.markdown()}\n\n{caption(results, 'interfaces', subject)}"
+
+
+def bulk_speed_text(results: Results) -> str:
+    """Return the README's table of the long runs of the benchmark ``bulk``."""
+    table = summaries.bulk_headline(results.benchmarks["bulk"].table(LONG_TITLE))
+    return f"{table.markdown()}\n\n{caption(results, 'bulk', 'One run each')}"
 
 
 def caption(results: Results, name: str, subject: str = "") -> str:
@@ -174,6 +181,8 @@ DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "overload": (["overload"], overload_text),
     "features": (["features"], features_text),
     "speed": (["interfaces"], speed_text),
+    "bulk-speed": (["bulk"], bulk_speed_text),
+    "batches": planned(capacity.batch_table),
     "load-levels": planned(capacity.growth_table),
     "group-counts": planned(capacity.group_table),
     "evidence": ([STEADY, CHECK], capacity.evidence_text),

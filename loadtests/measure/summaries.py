@@ -15,6 +15,7 @@ COST_COLUMNS = {
     "CPU vs etcd: read": (READ, "64", "vs etcd"),
 }
 """The operation, the callers and the column of the benchmark ``interfaces`` from which each column is taken."""
+BULK_DETAILS = {"seconds", "slowest successful call, ms", "failed calls"}
 FAULTS = {"kill -9": "is killed", "SIGSTOP": "freezes"}
 OVERLOAD_GOALS: dict[str, tuple[str, Callable[[float], bool]]] = {
     "goodput / peak": ("a goodput of at least 0.7", lambda share: share >= 0.7),
@@ -50,6 +51,12 @@ def headline(table: Recorded, etcd_version: str) -> Recorded:
     rows = [[name, *map(_rounded, cells[each.service, each.title])] for each, name in names.items()]
     columns = [heading.replace("CPU vs etcd", "server CPU time vs etcd") for heading in COST_COLUMNS]
     return Recorded("", 1, ["service", *columns], rows)
+
+
+def bulk_headline(table: Recorded) -> Recorded:
+    """Return the long runs of the benchmark ``bulk`` without the columns on single calls."""
+    kept = [at for at, column in enumerate(table.columns) if column not in BULK_DETAILS]
+    return Recorded("", 1, [table.columns[at] for at in kept], [[row[at] for at in kept] for row in table.rows])
 
 
 def _rounded(cell: str) -> str:

@@ -53,10 +53,15 @@ PUBLISHED = {
         Case(800, interface=Interface.HTTP, routers=1),
         Case(1_000, interface=Interface.REDIS, routers=1),
     ],
-    DEPLOYED: [Case(3_000, 10), Case(1_000, 10), Case(1_500), Case(400)],
+    DEPLOYED: [
+        Case(30_000, 1024, routers=1),
+        Case(20_000, 128, routers=1),
+        *(Case(rate, 10) for rate in (3_000, 1_000)),
+        *(Case(rate) for rate in (1_500, 400)),
+    ],
 }
 SYNTAX = "RATE:AT_ONCE[:waiters][:agent|http|redis][:ROUTERS][:split]"
-_CASE = re.compile(rf"([1-9]\d*):([1-9]\d{{0,2}})(:waiters)?(?::(agent|http|redis))?(?::([1-{ROUTERS}]))?(:split)?")
+_CASE = re.compile(rf"([1-9]\d*):([1-9]\d{{0,3}})(:waiters)?(?::(agent|http|redis))?(?::([1-{ROUTERS}]))?(:split)?")
 
 
 def parse_case(text: str) -> Case:

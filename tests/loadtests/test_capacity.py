@@ -289,7 +289,12 @@ def test_commands_on_the_capacity_page_run_and_mark_their_results(capsys: pytest
 
 
 @pytest.mark.parametrize(
-    ("name", "file"), [("load-levels", "docs/operations/capacity.md"), ("million", "loadtests/RESULTS.md")]
+    ("name", "file"),
+    [
+        ("load-levels", "docs/operations/capacity.md"),
+        ("batches", "docs/operations/capacity.md"),
+        ("million", "loadtests/RESULTS.md"),
+    ],
 )
 def test_each_command_below_a_table_prints_its_row(name: str, file: str, capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / file).read_text()

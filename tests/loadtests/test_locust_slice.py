@@ -39,6 +39,16 @@ def test_fleet_is_served_locally_only_with_cache_and_agents(tmp_path: Path) -> N
     assert [[float(share) > 0 for share in row] for row in shares] == [[True, True], [False, False]], page
 
 
+@pytest.mark.long
+def test_bulk_users_acquire_and_release_sets_without_a_violation(tmp_path: Path) -> None:
+    words = ["--scenario", "bulk", "--users", "4", "--seconds", str(SECONDS), "--shape", "soak"]
+    made = run.run(run.parse_options(words), tmp_path)
+    verbs = verbs_of(msgspec.json.decode((tmp_path / "figures.json").read_bytes(), type=Figures).rows)
+    assert made.failed == 0, (tmp_path / "locust.log").read_text()
+    assert verbs["acquire all"].done
+    assert verbs["release all"].done
+
+
 @pytest.mark.parametrize("words", ["fleet,hot", "fleet --through http", "fleet --tenants 1", "fleet --seconds 9"])
 def test_fleet_scenario_rejects_options_that_it_cannot_measure(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):

@@ -76,7 +76,7 @@ def test_first_targets_need_no_development_tools_and_compile_only_on_request(tar
 
 
 @needs("make")
-@pytest.mark.parametrize("target", ["bench", "compare", "extent", "failover", "chaos"])
+@pytest.mark.parametrize("target", ["bench", "bulk", "compare", "extent", "failover", "chaos"])
 @pytest.mark.long
 def test_benchmarks_build_and_run_a_compiled_copy(target: str) -> None:
     assert re.search(r"HOLDFAST_COMPILE=1.*PYTHONPATH=\S+compiled-packages", planned(target), re.DOTALL)

@@ -18,6 +18,7 @@ class BulkNames:
     """The names of one caller, whose calls have up to ``size`` names. Callers with the same ``prefix`` contend."""
 
     def __init__(self, prefix: str, caller: object, size: int) -> None:
+        self._random = random.Random()  # noqa: S311 - the choice is no secret
         self._contended = [f"{prefix}/{number}" for number in range(CONTENDED_NAMES)]
         self._blocks = itertools.cycle(
             [f"{prefix}/{caller}/{block * size + number}" for number in range(size)] for block in range(BLOCKS)
@@ -29,5 +30,6 @@ class BulkNames:
 
     def contended(self, call_size: int, held: Container[str] = ()) -> list[str]:
         """Return the contended names for a call of this size. They exclude those that the caller holds."""
-        count = min((call_size + random.randrange(CONTENDED_ONE_IN)) // CONTENDED_ONE_IN, CONTENDED_PER_CALL_MAX)
-        return random.sample([name for name in self._contended if name not in held], count)
+        count = (call_size + self._random.randrange(CONTENDED_ONE_IN)) // CONTENDED_ONE_IN
+        candidates = [name for name in self._contended if name not in held]
+        return self._random.sample(candidates, min(count, CONTENDED_PER_CALL_MAX))

@@ -30,7 +30,9 @@ holdfast.LockSet.tokens = property(lambda self: {n.split()[1]: time.monotonic_ns
 """,
     # Only the callers' own names are affected, which have three slashes.
     "the token did not increase": """
-holdfast.LockSet.tokens = property(lambda self: {n: 2**53 - t if n.count("/") == 3 else t for n, t in tokens(self).items()})
+def falling(self):
+    return {name: 2**53 - token if name.count("/") == 3 else token for name, token in tokens(self).items()}
+holdfast.LockSet.tokens = property(falling)
 """,
     "lost": """
 release = holdfast.LockSet.release
@@ -56,7 +58,7 @@ def test_bulk_run_makes_the_given_number_of_operations(settings: dict[str, str])
 def test_planted_fault_fails_the_run(settings: dict[str, str], tmp_path: Path, fault: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(PLANT.format(FAULTS[fault]))
     planted = settings | {"PYTHONPATH": os.pathsep.join([str(tmp_path), settings.get("PYTHONPATH", "")])}
-    done = holdfast(*BULK, "--seconds", "3", "--names", "32", "--processes", "2", environment=planted)
+    done = holdfast(*BULK, "--operations", "10000", "--names", "32", "--processes", "2", environment=planted)
     assert done.returncode == 1, done.stderr
     assert f"violation: {fault}: " in done.stderr
 

@@ -1,0 +1,1 @@
+"""Ten million checked operations in large calls, beside the transactions of etcd."""
