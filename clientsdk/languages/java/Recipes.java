@@ -337,6 +337,7 @@ public final class Recipes {
                 lock = holdfast.new Lock(name, job.ttl.toMillis(), stream, result.data());
                 notDue = null;
                 if (lock.secret.isEmpty()) throw new Holdfast.Problem(0, Holdfast.TOO_OLD);
+                stream.closeAtEnd();
                 return null;
             }
             // A repeated request starts its wait again, so it can still be queued when the caller's wait is over.

@@ -67,7 +67,7 @@ class Main {
     static void locks(Holdfast other) throws Exception {
         var holdfast = new Holdfast();
         try (var lock = holdfast.hold("closing/held", TTL, TTL)) {
-            Thread.sleep(200); // until it has a stream
+            Thread.sleep(1200); // until it has a stream
             holdfast.close();
             expect(false, lock.held());
             expect("closed", lock.lost().get(10, TimeUnit.SECONDS));

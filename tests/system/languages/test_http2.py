@@ -23,7 +23,7 @@ def test_holder_keeps_its_lock_when_its_connections_go_silent(clients, cluster, 
     def scenario(client):
         with Link(gateway) as link, Worker(client, cluster, link.url, **gateway.trust()) as worker:
             worker.await_grant()
-            worker.keeps_lock(1)
+            worker.keeps_lock(1.5)  # until it has a stream
             link.silence(requests=True)
             worker.keeps_lock(LEASE_S_MAX)
             worker.releases()

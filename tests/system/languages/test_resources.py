@@ -22,7 +22,7 @@ from .workers import LEASE_S_MAX, NEEDS_ALL_LANGUAGES, TTL_S, Worker, for_each
 
 pytestmark = [pytest.mark.long, NEEDS_ALL_LANGUAGES]
 
-SETTLING_S = 1.0
+SETTLING_S = 1.5
 """The time from the grant to the outage, in which a client opens its first stream."""
 OUTAGE_S = 0.75 * TTL_S
 """An outage of this length includes the regular resume, which comes two thirds of the TTL after the grant."""

@@ -37,7 +37,7 @@ def holding(clients, cluster, urls):
     with contextlib.ExitStack() as stack:
         workers = {client.name: stack.enter_context(Worker(client, cluster, urls)) for client in clients}
         for_each(clients, lambda client: workers[client.name].await_grant())
-        for_each(clients, lambda client: workers[client.name].keeps_lock(1))
+        for_each(clients, lambda client: workers[client.name].keeps_lock(1.5))
         yield workers
 
 

@@ -73,7 +73,7 @@ def run(cluster, capfd):
 
 
 def random_call(chance, index, stolen, taken):
-    work_s = chance.choice([0, 0, 0.005, 0.05, 0.07])  # A client opens its stream after 0.05 s.
+    work_s = chance.choice([0, 0, 0.005, 0.05, 0.07])  # Ruby opens its stream after 0.05 s.
     delay_s = chance.random() * chance.choice([0.001, 0.01, 0.1])
     wait_s = chance.choice([0, 0.05, 0.3])
     event = chance.choice(["none", "cancel", "cancel-release", "share"])
@@ -82,6 +82,7 @@ def random_call(chance, index, stolen, taken):
         name, ttl_s = taken, LONG_TTL_S
     if chance.random() < 0.5:  # No other caller or steal frees this lock if the client fails to.
         name, ttl_s = unique_text(), LONG_TTL_S
+        work_s += chance.choice([0, 0, 0, 0.95])  # Go and Java open their streams after 1 s.
     return Call(name, ttl_s + index / 1000, wait_s, work_s, event, delay_s)  # The TTL identifies the call's attempts.
 
 
