@@ -55,6 +55,8 @@ from .turns import Sample, measure
 
 DURATION_FACTORS = {CYCLE: 1.0, READ: 0.5, POLL: 0.5, RENEWAL: 2.0}
 """The duration of a measurement of each operation, as a multiple of ``--seconds``."""
+HOLD_FACTOR = 4
+"""How much longer cycles are measured if they hold their locks, because each caller completes only a few."""
 PEERS: dict[str, type[Peer]] = {ETCD: Etcd, ZOOKEEPER: ZooKeeper, REDIS: RedisInMemory}
 WARM_UP_SAMPLES_MAX = 20
 """The longest warm-up of ZooKeeper, as a multiple of ``--headline``, so that a trial run stays short."""
@@ -167,7 +169,7 @@ class Run:
     def _measure(self, load: Load, sides: Sequence[Service]) -> list[Sample]:
         if self._headline_s and load in HEADLINE:
             return measure(load, sides, self._headline_s, in_one_turn=True)
-        seconds = self._seconds * DURATION_FACTORS[load.operation]
+        seconds = self._seconds * DURATION_FACTORS[load.operation] * (HOLD_FACTOR if load.interface.hold_s else 1)
         if len(sides) > 1 and load.callers > 1:
             seconds *= 2  # Many callers need long turns, and a steady ratio needs many of them.
         return measure(load, sides, seconds)

@@ -16,6 +16,8 @@ CYCLE, READ, POLL, RENEWAL = OPERATIONS = ("cycle", "read", "poll", "renewal")
 """The operations that a caller can repeat. A poll is an attempt to acquire a lock that is held."""
 RENEWAL_PAUSE_S = 0.4
 """The mean time between the renewals of one holder. Holders renew independently, and not in a tight loop."""
+HOLD_S = 0.2
+"""The duration of a hold that does some work."""
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -27,6 +29,7 @@ class Interface(msgspec.Struct, frozen=True):
         operations: The operations that the benchmark measures over it.
         locks: The number of locks that a caller acquires and releases at once.
         groups: The number of shard groups in Holdfast's cluster.
+        hold_s: How long a cycle holds its lock.
     """
 
     service: str
@@ -37,6 +40,7 @@ class Interface(msgspec.Struct, frozen=True):
     operations: tuple[str, ...] = OPERATIONS
     locks: int = 1
     groups: int = DEPLOY_GROUPS
+    hold_s: float = 0.0
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -61,6 +65,9 @@ REFERENCES = {
     True: Interface(ETCD, "gRPC, one connection", "etcd", shared=True, operations=(CYCLE, READ)),
 }
 """The interfaces to which the tables relate the CPU time of the others, by whether callers share a connection."""
+_HOLDS = f"holds of {1000 * HOLD_S:.0f} ms"
+HOLD_REFERENCE = Interface(ETCD, f"gRPC, {_HOLDS}", "etcd", operations=(CYCLE,), hold_s=HOLD_S)
+"""The reference for cycles that hold their locks. Their rate is low, so that fewer of them share a log entry."""
 INTERFACES = (
     SDK,
     TWO_GROUPS,
@@ -72,8 +79,9 @@ INTERFACES = (
     Interface(HOLDFAST, "gRPC, one connection", "grpc", shared=True, operations=(CYCLE, READ)),
     *REFERENCES.values(),
     Interface(ETCD, "HTTP", "etcd-http", operations=(CYCLE, READ)),
-    Interface(HOLDFAST, "short hold, Go client", "hold", operations=(CYCLE,)),
-    Interface(HOLDFAST, "short hold, Go client, TLS", "hold", tls=True, operations=(CYCLE,)),
+    Interface(HOLDFAST, f"Go client, {_HOLDS}", "hold", operations=(CYCLE,), hold_s=HOLD_S),
+    Interface(HOLDFAST, f"Go client, {_HOLDS}, TLS", "hold", tls=True, operations=(CYCLE,), hold_s=HOLD_S),
+    HOLD_REFERENCE,
 )
 BATCHES = Interface(HOLDFAST, f"HTTP, batches of {BATCH_SIZE}", "batch", operations=(CYCLE,), locks=BATCH_SIZE)
 FURTHER_PEERS = (

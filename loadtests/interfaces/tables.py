@@ -12,7 +12,7 @@ from rich.table import Table
 from loadtests.harness.spread import INTERVAL_SAMPLES_MIN, Spread, interval
 from loadtests.harness.tables import figure, integer_median, numbers, span, table_of, with_span
 
-from .loads import CYCLE, HOLDFAST, REFERENCES, Load
+from .loads import CYCLE, HOLD_REFERENCE, HOLDFAST, REFERENCES, Load
 from .turns import Sample
 
 CONDITIONS_TITLE = "Servers and conditions"
@@ -44,7 +44,8 @@ def cost_table(results: Sequence[Series], unit: str) -> Table:
     chosen = {each.load: each.samples for each in results if each.load.operation == unit}
     for load in sorted(chosen, key=lambda load: (load.callers, load.interface.service != HOLDFAST)):
         samples, interface = chosen[load], load.interface
-        reference = chosen.get(Load(REFERENCES[interface.shared], load.callers, unit), {})
+        peer = HOLD_REFERENCE if interface.hold_s else REFERENCES[interface.shared]
+        reference = chosen.get(Load(peer, load.callers, unit), {})
         table.add_row(
             interface.service,
             interface.title,

@@ -98,7 +98,7 @@ class Measurement:
 def connected(load: Load, service: Service) -> Iterator[Callers]:
     protocol, connections = load.interface.protocol, 1 if load.interface.shared else load.callers
     command = lean_client.command(service.program, protocol, service.addresses(protocol), load.callers, connections)
-    command += [f"-operation={load.operation}", f"-pause={load.pause_s}s"]
+    command += [f"-operation={load.operation}", f"-pause={load.pause_s}s", f"-hold={load.interface.hold_s}s"]
     process = subprocess.Popen(command, env=service.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         assert process.stdout is not None

@@ -16,7 +16,7 @@ from holdfast_common.extensions import PACKAGES
 from loadtests.compare import lean_client
 from loadtests.harness.tables import Recorded
 from loadtests.interfaces.__main__ import chosen_loads, main, parse_options
-from loadtests.interfaces.loads import CYCLE, HEADLINE, HOLDFAST, REFERENCES, Interface, Load, loads_of
+from loadtests.interfaces.loads import CYCLE, HEADLINE, HOLD_REFERENCE, HOLDFAST, REFERENCES, Interface, Load, loads_of
 from loadtests.interfaces.tables import Series, cost_table, gain_table
 from loadtests.interfaces.turns import Sample
 from tests.support.optional import needs
@@ -50,6 +50,7 @@ def test_run_measures_every_load_of_this_build_and_of_a_baseline(
         load, sample = each.load, each.samples[0]
         assert min(sample.per_s, sample.p99_ms, sample.servers_us, sample.client_us) > 0, load
         assert bool(each.baseline) == (load.interface.service == HOLDFAST), load
+        assert sample.p99_ms >= 1000 * load.interface.hold_s, load
         if load.operation == CYCLE:
             assert sample.entries * load.callers * load.interface.locks >= 2, load
     assert "Gain in server CPU time per operation over HEAD" in capsys.readouterr().out
@@ -95,11 +96,13 @@ def test_cpu_time_is_divided_by_that_of_etcd_in_the_same_round_with_as_many_conn
     results = [
         Series(Load(HTTP, 64), rounds(20, 100, 50)),
         Series(Load(msgspec.structs.replace(HTTP, shared=True), 64), rounds(20, 0, 40)),
+        Series(Load(msgspec.structs.replace(HTTP, hold_s=HOLD_REFERENCE.hold_s), 64), rounds(40, 40, 40)),
+        Series(Load(HOLD_REFERENCE, 64), rounds(80, 80, 80)),
         Series(Load(REFERENCES[False], 64), rounds(1000, 500, 200)),
         Series(Load(REFERENCES[True], 64), rounds(10, 10, 10)),
     ]
     table = Recorded.of(cost_table(results, CYCLE))
-    assert table.numbers("vs etcd") == [0.2, 3.0, 1.0, 1.0]
+    assert table.numbers("vs etcd") == [0.2, 3.0, 0.5, 1.0, 1.0, 1.0]
     assert table.rows[0][table.columns.index("p99 ms")] == "2.0 (1.0 to 3.0)"
 
 

@@ -59,6 +59,7 @@ var (
 	names       = flag.Int("names", 0, "the number of names that each caller reuses, or 0 to use each name once")
 	repeated    = flag.String("operation", "cycle", "what the callers repeat: a cycle, or a read, poll or renewal of a held lock")
 	pause       = flag.Duration("pause", 0, "the mean of a random pause between the operations of a caller")
+	hold        = flag.Duration("hold", 0, "how long a cycle holds its lock")
 	apiKey      = os.Getenv("HOLDFAST_API_KEY")
 )
 
@@ -132,6 +133,7 @@ func newCaller(c client, prefix string) func() record {
 		release := c.acquire(prefix+strconv.Itoa(number), cycleTTL)
 		require(release != nil, "a free lock was not granted")
 		acquired := now()
+		time.Sleep(*hold)
 		release()
 		ended := now()
 		return record{ended, acquired - began, ended - began}
