@@ -19,8 +19,8 @@ from loadtests.harness.leaders import DEPLOY_GROUPS
 from loadtests.harness.tables import numbers, show, table_of
 
 from .console import console, tenants
-from .locks import lists, scan, sessions, tasks, waits
-from .programs import agent, command, go, java, node, php, ruby
+from .locks import full_queue, handles, lists, scan, sessions, tasks, waits
+from .programs import agent, command, go, java, node, php, ruby, views
 from .recipes import job_views, jobs, queue
 from .stage import Row, Stage
 
@@ -28,8 +28,8 @@ Probe = Callable[[Stage], AsyncIterator[Row]]
 PROBES: dict[str, Probe] = {
     probe.__name__: probe
     for probe in (
-        tasks, sessions, waits, lists, scan, jobs, job_views, queue, console, tenants, agent, command, go, java, node,
-        ruby, php,
+        tasks, handles, full_queue, sessions, waits, lists, scan, jobs, job_views, queue, console, tenants, agent,
+        command, views, go, java, node, ruby, php,
     )
 }  # fmt: skip
 NEED_HISTORY = (console, tenants)

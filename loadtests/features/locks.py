@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import os
+import pickle
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, closing
 from functools import partial
 from typing import Literal
+from unittest.mock import patch
 
 import httpx
 import redis.asyncio
+
+import holdfast
 
 from .stage import ACQUIRES_AT_ONCE, THIS_PROCESS, TIMEOUT_S, Row, Stage, expect, hold
 
@@ -53,6 +58,51 @@ async def tasks(stage: Stage) -> AsyncIterator[Row]:
 
     costs = await stage.compare(partial(share, many), partial(share, few), 1, THIS_PROCESS)
     yield Row("shared_object", f"{many} cycles of one lock object in {many} tasks", f"in {few} tasks", *costs)
+
+
+async def handles(stage: Stage) -> AsyncIterator[Row]:
+    """Grants that are handed over, locks that are pickled, and sets that skip held names."""
+    client, (many, few) = await stage.connect(), stage.sizes(10)
+
+    async def cycle(lock: holdfast.Lock) -> None:
+        async with lock:
+            pass
+
+    async def hand_over() -> None:
+        await asyncio.create_task(cycle((await client.lock("probe").acquire()).hand_over()))
+
+    async def pickled() -> None:
+        await cycle(pickle.loads(pickle.dumps(client.lock("probe"))))
+
+    stage.stack.enter_context(patch.dict(os.environ, HOLDFAST_API_KEY=stage.cluster.api_key))  # A pickle has no key.
+    for name, what, work in (("hand_over", "is handed over to a task", hand_over), ("pickle", "is pickled", pickled)):
+        costs = await stage.compare(work, lambda: cycle(client.lock("probe")), 50, THIS_PROCESS)
+        yield Row(name, f"a cycle of a lock that {what}", "a plain cycle", *costs)
+
+    async def take_free(count: int) -> None:
+        async with client.lock_all(names[:count], skip_held=True) as taken:
+            expect(len(taken.tokens), (count + 1) // 2, "free names")
+
+    names = [stage.new_name() for _ in range(many)]
+    async with client.session() as session:
+        _locks = await hold(session, names[1::2])
+        costs = await stage.compare(partial(take_free, many), partial(take_free, few), 3, THIS_PROCESS)
+    yield Row("skip_held", f"lock_all with skip_held on {many:,} names, half of them held", f"on {few}", *costs)
+
+
+async def full_queue(stage: Stage) -> AsyncIterator[Row]:
+    """Callers that find the queue of their lock full."""
+    client, (many, few) = await stage.connect(await stage.new_tenant("full", waiters_per_lock=2)), stage.sizes(10)
+
+    async def cycle() -> None:
+        async with client.lock("probe", wait=TIMEOUT_S):
+            pass
+
+    async def at_once(count: int) -> None:
+        await asyncio.gather(*(cycle() for _ in range(count)))
+
+    costs = await stage.compare(partial(at_once, many), partial(at_once, few), 1, THIS_PROCESS)
+    yield Row("full_queue", f"{many:,} tasks at a queue with two places", f"{few} tasks", *costs)
 
 
 async def sessions(stage: Stage) -> AsyncIterator[Row]:

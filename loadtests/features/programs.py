@@ -19,7 +19,7 @@ from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.workers import RunFailed
 
-from .recipes import SCHEDULE, ZONE
+from .recipes import HOUR_S, SCHEDULE, ZONE, run_job
 from .stage import TIMEOUT_S, Row, Stage
 
 HERE = Path(__file__).parent
@@ -84,6 +84,19 @@ async def command(stage: Stage) -> AsyncIterator[Row]:
     yield Row("command", "holdfast lock", "a Python that imports asyncio and msgspec", plain, python)
     yield Row("cron_command", "holdfast lock --schedule", "--once-per", cron, period)
     yield Row("shell", "the shell's holdfast_lock", "holdfast lock", shell, plain)
+
+
+async def views(stage: Stage) -> AsyncIterator[Row]:
+    """The commands for checkpoints, jobs and the cluster."""
+    client = await stage.connect()
+    await run_job(client, "job", every=HOUR_S)
+    lines = {"save": "checkpoint --save 1", "load": "checkpoint probe", "jobs": "jobs", "cluster": "cluster show"}
+    async with client.lock("probe") as lock:
+        stage.environment["HOLDFAST_LOCK_ID"] = lock.id
+        runs = (partial(_program_ms, stage, HOLDFAST, *line.split()) for line in ("get probe", *lines.values()))
+        control, *costs = await stage.medians(*runs)
+    for (name, line), cost in zip(lines.items(), costs, strict=True):
+        yield Row(f"{name}_command", f"holdfast {line}", "holdfast get", cost, control)
 
 
 async def php(stage: Stage) -> AsyncIterator[Row]:

@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 
 import holdfast
+import holdfast.admin
 from holdfast.v1 import recipes_pb2, recipes_pb2_grpc
 from loadtests.harness.leaders import log_entries
 
@@ -62,9 +63,9 @@ async def jobs(stage: Stage) -> AsyncIterator[Row]:
 
 
 async def job_views(stage: Stage) -> AsyncIterator[Row]:
-    """The console's page of jobs, and a tenant's metrics."""
+    """The lists of jobs in the console and the admin API, and a tenant's metrics."""
     many, few = stage.sizes(100)
-    tenants = []
+    tenants, admins = [], []
     for count in (many, few):
         key = await stage.new_tenant(stage.new_name("jobs-"))
         client = await stage.connect(key)
@@ -72,6 +73,7 @@ async def job_views(stage: Stage) -> AsyncIterator[Row]:
             names = [stage.new_name() for _ in range(few)]
             await asyncio.gather(*(run_job(client, name, schedule=SCHEDULE, timezone=ZONE) for name in names))
         tenants.append(await stage.http(key))
+        admins.append(await stage.stack.enter_async_context(holdfast.admin.connect(stage.cluster.url, key)))
     for name, what, path in (
         ("jobs_page", "the console's first page", "/console/recipes?kind=jobs"),
         ("jobs_troubled", "the console's jobs in trouble", "/console/recipes?kind=jobs&troubled=true"),
@@ -79,6 +81,17 @@ async def job_views(stage: Stage) -> AsyncIterator[Row]:
     ):
         large, small = (partial(tenant.get, path) for tenant in tenants)
         yield Row(name, f"{what} with {many:,} jobs", f"with {few}", *await stage.compare(large, small, 2))
+
+    async def all_pages(admin: holdfast.admin.Admin, count: int) -> None:
+        pages = [await admin.jobs()]
+        while pages[-1].cursor:
+            pages.append(await admin.jobs(cursor=pages[-1].cursor))
+        expect(sum(len(page.jobs) for page in pages), count, "listed jobs")
+
+    costs = await stage.compare(admins[0].jobs, admins[1].jobs, 2, THIS_PROCESS)
+    yield Row("jobs_list", f"the first page of Admin.jobs with {many:,} jobs", f"with {few}", *costs)
+    costs = await stage.compare(partial(all_pages, admins[0], many), admins[1].jobs, 1, THIS_PROCESS)
+    yield Row("jobs_all", f"all pages of Admin.jobs with {many:,} jobs", f"with {few}", *costs)
 
 
 async def queue(stage: Stage) -> AsyncIterator[Row]:

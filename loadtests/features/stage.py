@@ -9,7 +9,7 @@ import statistics
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import httpx
 
@@ -64,10 +64,10 @@ class Stage:
         connecting = holdfast.connect(self.cluster.url, key or self.cluster.api_key, timeout=TIMEOUT_S)
         return await self.stack.enter_async_context(connecting)
 
-    async def new_tenant(self, tenant: str) -> str:
-        """Create a tenant without quotas, and return its API key."""
+    async def new_tenant(self, tenant: str, **quotas: Any) -> str:
+        """Create a tenant with only these quotas, and return its API key."""
         async with self.cluster.admin() as admin:
-            return (await admin.create_tenant(tenant, plan="unlimited")).api_key
+            return (await admin.create_tenant(tenant, plan="unlimited", **quotas)).api_key
 
     async def http(self, key: str = "") -> httpx.AsyncClient:
         """Return a client that is also signed in to the console, and that raises for any failed request."""
