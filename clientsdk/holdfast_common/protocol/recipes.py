@@ -28,6 +28,8 @@ class RunOutcome(enum.IntEnum):
 
 ONLY_TROUBLED: Final = 1
 """A flag in the token column of a JOBS: list only the jobs that are overdue, or whose last run failed or was lost."""
+UNCOUNTED: Final = 2
+"""Another value of that column: stop at the last listed job instead of counting on. A node of 0.12.0 ignores it."""
 NO_RUN: Final = -1
 """The window that a skipped call states in a MARK, which then changes only the job's period (level 11 and later)."""
 GRACE_MS_MAX: Final = 300_000

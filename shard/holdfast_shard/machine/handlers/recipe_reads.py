@@ -7,7 +7,16 @@ from itertools import islice
 from typing import Final
 
 from holdfast_common.protocol.levels import SKIPPED_PERIODS_LEVEL
-from holdfast_common.protocol.recipes import JobPage, JobView, QueuePage, QueueView, RunOutcome, overdue_after_ms
+from holdfast_common.protocol.recipes import (
+    ONLY_TROUBLED,
+    UNCOUNTED,
+    JobPage,
+    JobView,
+    QueuePage,
+    QueueView,
+    RunOutcome,
+    overdue_after_ms,
+)
 from holdfast_shard.machine.base import ReadBudget
 from holdfast_shard.machine.records import LAPSED
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -24,17 +33,17 @@ _TROUBLES: Final = (int(RunOutcome.FAILED), _LOST)
 
 
 def job_page(
-    lock_table: LockTable, tenant: Tenant, prefix: str, after: str, limit: int, only_troubled: bool, build_view: View,
+    lock_table: LockTable, tenant: Tenant, prefix: str, after: str, limit: int, flag: int, build_view: View,
     budget: ReadBudget,
 ) -> JobPage:  # fmt: skip
-    """Count the jobs that follow ``after``, as far as ``SCANNED_MAX`` allows, and list the first ``limit`` of them."""
+    """List the first ``limit`` jobs after ``after``, and count on as far as ``flag`` and ``SCANNED_MAX`` allow."""
     page, scanned, now_ms = JobPage([], [0] * (_LOST + 1)), 0, lock_table.wall_ms()
     for name, mark in tenant.recipes.jobs.under(prefix, after) if tenant.has_recipes else ():
         outcome, is_running, is_overdue, started_ms, window_ms = _state_of(lock_table, mark, now_ms)
         page.outcomes[outcome] += 1
         page.running += is_running
         page.overdue += is_overdue
-        if len(page.jobs) < limit and (not only_troubled or is_overdue or outcome in _TROUBLES):
+        if len(page.jobs) < limit and (flag != ONLY_TROUBLED or is_overdue or outcome in _TROUBLES):
             job = mark.job
             page.jobs.append(
                 JobView(
@@ -44,7 +53,7 @@ def job_page(
                 )
             )  # fmt: skip
         scanned += 1
-        if scanned == SCANNED_MAX or budget.is_exhausted:
+        if scanned == SCANNED_MAX or (flag == UNCOUNTED and scanned == limit) or budget.is_exhausted:
             page.cursor = name
             break
     budget.rows_left -= len(page.jobs) + scanned // SCANNED_PER_ROW
