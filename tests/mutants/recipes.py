@@ -17,12 +17,13 @@ from holdfast._client.recipes.once import OnceGrant
 from holdfast._steps import claims, gate, once
 from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.election import Leader
-from holdfast._steps.parallel import Attempt, Parallel, request_each
+from holdfast._steps.parallel import Parallel, request_each
 from holdfast._steps.schedule import Schedule
 from holdfast.core.base_hold import HELD
 from holdfast.core.batch import NO_CALLER
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
+from holdfast.core.pending import Attempt
 from holdfast.errors import HoldfastError
 from holdfast_common.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
 
@@ -222,7 +223,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "lock_all: one name is released", Promise.NOTHING_LEFT, patch(LockSetGrant, "_release_others", lambda _: [])
+        "lock_all: one name is released", Promise.NOTHING_LEFT, patch(LockSetGrant, "_release_others", lambda *_: [])
     ),
     _mutant(
         "election: leaders share the lock", Promise.LEADER, patch(LeadershipGrant, "acquire_by_name", _acquires_shared)

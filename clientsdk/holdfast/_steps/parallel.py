@@ -7,16 +7,14 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
-from holdfast.core.base_hold import HELD
 from holdfast.core.call import Answer, CoordinatingCall
-from holdfast.core.local_refusals import Step
 from holdfast.core.lock import Hold
+from holdfast.core.pending import P, Pending, Progress, count_unfinished
 from holdfast.core.refusals import refusal
-from holdfast.core.runtime import Waiter, complete
+from holdfast.core.runtime import complete
 from holdfast.core.top_up import TopUp, is_shortened
-from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_change
-from holdfast_common.protocol.frames import Kind, Options, Reason, Status
+from holdfast_common.protocol.frames import Kind, Options, Status
 from holdfast_common.protocol.limits import OPERATIONS_PER_BATCH_MAX
 
 from .base import StepTransport, connect
@@ -28,20 +26,17 @@ THROTTLED_MS_MAX: Final = 60_000.0
 
 
 class Parallel:
-    """A group of concurrent requests. It wakes the caller whenever one of them completes."""
+    """A group of concurrent requests. The caller waits for any or all of them."""
 
     def __init__(self, transport: StepTransport) -> None:
         self._transport = transport
-        self._waiter: Waiter | None = None
-        self.owner: object = None
-        """The lock object for which the requests acquire locks, if deadlock detection must know it."""
-        self.trace: TraceContext | None = transport.trace
+        self.progress = Progress(transport.trace)
 
     async def traced(self, operation: str, name: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work`` as one call: one span if the program has telemetry, and at most one refusal."""
         reporter, running = self._transport.reporter, work()
         if reporter is not None:
-            running = reporter.call(operation, name, running, partial(setattr, self, "trace"))
+            running = reporter.call(operation, name, running, partial(setattr, self.progress, "trace"))
         try:
             return await running
         except HoldfastError as error:
@@ -62,14 +57,27 @@ class Parallel:
         reporter.acquired.count += 1
 
     def wake(self) -> None:
-        complete(self._waiter)
+        self.progress.wake()
 
-    async def wait_for_change(self, limit_ms: float = inf) -> None:
-        """Wait until a request completes or a lock is lost, for at most ``limit_ms``."""
-        waiter = self._waiter = self._transport.waiter()
+    async def wait_for_change(self, limit_ms: float = inf, *, successes: int = 1) -> None:
+        """Wait until that many requests succeed, one fails or a lock is lost, for at most ``limit_ms``."""
+        waiter = self.progress.waiter = self._transport.waiter()
+        self.progress.successes_to_wake = successes
         if limit_ms != inf:
             self._transport.core.after(limit_ms, partial(complete, waiter))
         await waiter
+
+    async def wait_for_all(self, requests: list[P]) -> None:
+        while unfinished := count_unfinished(requests):
+            await self.wait_for_change(successes=unfinished)
+
+    async def outcome(self, request: Pending) -> Any:
+        """Wait for a request, and return its result or raise its error."""
+        while not request.is_done:
+            await self.wait_for_change()
+        if request.error is not None:
+            raise request.error
+        return request.result
 
     async def top_up(self, holds: Sequence[Hold]) -> None:
         """Top up the leases of these holds that a wait has shortened. A hold may be lost meanwhile."""
@@ -78,59 +86,6 @@ class Parallel:
         for top_up in [TopUp(lease, self.wake) for lease in leases]:
             while not top_up.done():
                 await self.wait_for_change()
-
-
-class Pending(Step):
-    """A waiter that stores its result or error. Unlike a future, it does not have to be awaited."""
-
-    def __init__(self, parallel: Parallel) -> None:
-        self._parallel = parallel
-        self._is_done = False
-        self.result: Any = None
-        self.error: BaseException | None = None
-
-    def done(self) -> bool:
-        return self._is_done
-
-    def set_result(self, result: Any, /) -> None:
-        self._is_done, self.result = True, result
-        self._parallel.wake()
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        self.error = exception
-        self.set_result(None)
-
-    async def outcome(self) -> Any:
-        while not self._is_done:
-            await self._parallel.wait_for_change()
-        if self.error is not None:
-            raise self.error
-        return self.result
-
-
-class Attempt(Pending):
-    """A pending acquire whose hold belongs to no lock object yet.
-
-    The caller either passes the hold to a lock object or releases it.
-    """
-
-    def __init__(self, parallel: Parallel, hold: Hold, *, is_relied_on: bool = True) -> None:
-        super().__init__(parallel)
-        self.hold = hold
-        hold.trace = parallel.trace
-        hold.acquire(self, self if is_relied_on else None)
-
-    @property
-    def owner(self) -> object:
-        return self._parallel.owner
-
-    @property
-    def is_held(self) -> bool:
-        self.hold.check_expiry()
-        return self.hold.state is HELD
-
-    def hold_lost(self, reason: Reason, text: str) -> None:
-        self._parallel.wake()
 
 
 async def request_each(
@@ -162,7 +117,7 @@ async def request_each(
 
     async def send_batch(batch: Sequence[str]) -> None:
         nonlocal deadline_ms
-        calls = [(name, Pending(parallel)) for name in batch]
+        calls = [(name, Pending(parallel.progress)) for name in batch]
         throttled: Throttled | None = None
         exceeded: QuotaExceeded | None = None
         answered_before = len(answers)
@@ -178,13 +133,13 @@ async def request_each(
                     group=None,
                     ttl_ms=ttl_ms,
                     lease=lease,
-                    trace=parallel.trace,
+                    trace=parallel.progress.trace,
                     wait_end_ms=wait_end_ms,
                 )
-                parallel.trace = None  # only the first operation carries the trace context
+                parallel.progress.trace = None  # only the first operation carries the trace context
             for name, call in calls:
                 try:
-                    answers[name] = check_accepted(await call.outcome(), name)
+                    answers[name] = check_accepted(await parallel.outcome(call), name)
                     deadline_ms = core.clock() + THROTTLED_MS_MAX
                 except Throttled as error:
                     throttled = error

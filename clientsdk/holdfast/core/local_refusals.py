@@ -27,6 +27,8 @@ def failure_cause(error: BaseException) -> str:
 class Step:
     """The base of a waiter for one of a call's several requests. Its failure need not be that of the call."""
 
+    __slots__ = ()
+
 
 class LocalRefusals:
     """The rejections that have not been reported yet. A report is sent at most once, and has no response."""
