@@ -129,6 +129,7 @@ RECIPE_STATES = (
     "job skipped",
     "job skipped while it runs",
     "job started again",
+    "held name skipped",
     "leader observed",
     "locks of several groups held together",
     "nothing to claim",

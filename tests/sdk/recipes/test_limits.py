@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -78,6 +79,54 @@ async def test_lock_set_that_is_throttled_beyond_its_wait_raises_throttled_and_h
     assert await in_use(other) == []
 
 
+async def test_throttled_skip_held_waits_for_the_rate_unless_its_wait_is_zero(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
+    names = [name for group in (1, 2, 3) for name in wire.names_in(group, 4)]
+    await other.lock_all(names[::2]).acquire()
+    throttle(wire, 30, group=1)
+    async with sim.skipping():
+        with pytest.raises(Throttled):
+            await client.lock_all(names, skip_held=True, wait=0).acquire()
+        assert await in_use(other) == sorted(names[::2])
+        held = await client.lock_all(names, skip_held=True).acquire()
+    assert list(held.tokens) == sorted(names[1::2])
+
+
+async def test_skip_held_acquires_a_lock_again_that_was_lost_while_others_were_delayed(
+    sim: Simulation, client: Client, wire: Wire
+) -> None:
+    (late,), (expired, stolen) = wire.names_in(1, 1), wire.names_in(2, 2)
+    throttle(wire, 20, group=1)
+    acquiring = asyncio.create_task(client.lock_all([late, expired, stolen], skip_held=True).acquire())
+    await sim.advance(1)
+    await sim.expire(expired)
+    stealing = asyncio.create_task(sim.steal(stolen))
+    async with sim.skipping():
+        held = await acquiring
+    assert set(held.tokens) == {late, expired}
+    assert (await stealing).held
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_skip_held_does_not_skip_a_silent_group_and_holds_nothing_afterwards(
+    sim: Simulation, client: Client, other: Client, wire: Wire, is_cancelled: bool
+) -> None:
+    wire.loses = lambda group, kinds: group == 1 and Kind.ACQUIRE in kinds
+    names = [*wire.names_in(1, 2), *wire.names_in(2, 2)]
+    acquiring = asyncio.create_task(client.lock_all(names, skip_held=True).acquire())
+    await sim.advance(1)
+    assert await in_use(other) == sorted(names[2:])
+    if is_cancelled:
+        acquiring.cancel()
+    async with sim.skipping():
+        with pytest.raises(asyncio.CancelledError if is_cancelled else holdfast.Unavailable):
+            await acquiring
+    wire.loses = lambda group, kinds: False
+    await sim.advance(10)
+    assert await in_use(other) == []
+
+
 async def test_throttled_once_waits_as_long_as_it_was_asked_to(sim: Simulation, client: Client, wire: Wire) -> None:
     throttle(wire, 20)
     async with sim.skipping():
@@ -105,16 +154,18 @@ async def test_throttled_client_that_loses_its_connection_does_not_spin(
 
 @pytest.mark.long
 async def test_lock_set_near_the_quota_waits_for_rate_and_shares_and_beyond_it_raises() -> None:
-    async def lock_all(key: str, count: int) -> int:
+    async def lock_all(tenant: str, count: int, **options: Any) -> int:
+        key = (await admin.create_tenant(tenant, plan="free", held=400)).api_key
         async with holdfast.connect(cluster.url, key, timeout=2) as client:
-            held = await client.lock_all([f"accounts/{number}" for number in range(count)], wait=120).acquire()
+            held = await client.lock_all([f"accounts/{number}" for number in range(count)], **options).acquire()
             return len(held.tokens)
 
     with local_cluster() as cluster:
         async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
-            near, beyond = [await admin.create_tenant(name, plan="free", held=400) for name in ("near", "beyond")]
-        outcomes = await asyncio.gather(
-            lock_all(near.api_key, 380), lock_all(beyond.api_key, 410), return_exceptions=True
-        )
-    assert outcomes[0] == 380
-    assert isinstance(outcomes[1], QuotaExceeded)
+            outcomes = await asyncio.gather(
+                *(lock_all(f"all-{count}", count, wait=120) for count in (380, 410)),
+                *(lock_all(f"free-{count}", count, skip_held=True) for count in (380, 410)),
+                return_exceptions=True,
+            )
+    assert outcomes[::2] == [380, 380]
+    assert [type(outcome) for outcome in outcomes[1::2]] == [QuotaExceeded] * 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from random import Random
 
 import pytest
@@ -161,10 +162,14 @@ async def test_skip_held_rejects_a_time_limit(client: Client) -> None:
         await client.lock_all(NAMES, skip_held=True).acquire(timeout=5)
 
 
-def test_skip_held_decorates_a_function_in_a_thread() -> None:
+def _all_of(names: list[str]) -> list[str]:
+    return names
+
+
+def test_pickled_decorator_with_skip_held_runs_in_a_thread() -> None:
     with SyncSimulation():
         client = holdfast.sync.connect()
-        rows = client.lock_all(lambda names: names, skip_held=True)
+        rows = pickle.loads(pickle.dumps(client.lock_all(_all_of, skip_held=True)))
 
         @rows
         def work(names: list[str]) -> list[str]:

@@ -69,6 +69,8 @@ class Case:
         """Whether new holders use the lock's checkpoint."""
         self._holders: list[Holder] = []
         self._rivals: list[Rival] = []
+        self._skipped: holdfast.Lock | None = None
+        """The lock that holders with ``skip_held`` must skip and leave alone."""
         self._stack = contextlib.AsyncExitStack()
 
     @contextlib.asynccontextmanager
@@ -141,6 +143,8 @@ class Case:
                 self.stage.cluster.url, self._admin_key, tls=self.stage.tls, timeout=PATIENCE_S
             )
             self.client = await self._stack.enter_async_context(connecting)
+        if self.way.recipe == "skip_held":
+            self._skipped = await self.client.lock("another", ttl=LONG_TTL_S).acquire()
         await self.offer()
 
     async def use_tenant_in(self, group: int) -> None:
@@ -251,6 +255,9 @@ class Case:
         await self.has_waiters(0)
         await self._check_record()
         await (await self.rival().granted(self.patience_s)).release()
+        if self._skipped is not None:
+            assert await self._skipped.owned(), "a holder has ended the lock that it should have skipped"
+            await self._skipped.release()
         await wait_until(self._holds_nothing, "the tenant to hold nothing", self.patience_s)
         for holder in self._holders:
             await holder.exit()

@@ -55,6 +55,15 @@ EXEMPTIONS = (
         "The second caller may get room in the window that the first one has just used up, and is then skipped.",
     ),
     Exemption(
+        (
+            *("queue", "queue_through_agent_reload", "full_queue", "cancel", "cancel_after_grant"),
+            *("cancel_during_grant", "repeat_after_restart", "waiter_unreachable", "router_silent_during_wait"),
+            "release_after_failed_acquire",
+        ),
+        lambda way: way.recipe == "skip_held",
+        "In these, a caller waits for a holder, which `skip_held` never does.",
+    ),
+    Exemption(
         ("max_duration",),
         lambda way: not (way.has(Trait.SDK) or way.id.startswith("cli")),
         "Only the SDK and `holdfast lock` have this limit.",

@@ -41,6 +41,9 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
     ]
     assert unchecked == [
         ("`lock_all`", "fenced"),
+        ("`lock_all` with `skip_held`", "once"),
+        ("`lock_all` with `skip_held`", "order"),
+        ("`lock_all` with `skip_held`", "fenced"),
         ("`/v1/hold`, hang up to release", "once"),
         ("`/v1/hold`, hang up to release", "kept"),
         ("HTTP and gRPC: claim", "once"),

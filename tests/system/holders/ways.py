@@ -205,6 +205,7 @@ WAYS = (
     *_recipe("claim", "`claim_any`"),
     _sdk("claim_by_name", "`claim_any`", "claim_by_name", "asyncio"),
     *_recipe("lock_all", "`lock_all`", Trait.NO_CHECKPOINTS),
+    *_recipe("skip_held", "`lock_all` with `skip_held`", Trait.NO_CHECKPOINTS),
     *_recipe("election", "`election`"),
     *_recipe("tree", "tree lock"),
     _cli("cli", is_fast=True),

@@ -48,6 +48,8 @@ def make_lock(client, session, options):
             return client.lock(name, release="lazy", **times)
         case "lock_all":
             return client.lock_all([name, "another"], **times)
+        case "skip_held":
+            return client.lock_all([name, "another"], skip_held=True, **times | {"wait": None})
         case "election":
             return client.election(name, ttl=options.ttl, max_duration=options.max_duration).campaign(wait=options.wait)
         case _:

@@ -35,7 +35,7 @@ SLOW_CLEAN_UP_S = 2
 
 
 def token_of(lock, options):
-    return lock.tokens[options.name] if options.kind == "lock_all" else lock.token
+    return lock.tokens[options.name] if options.kind in ("lock_all", "skip_held") else lock.token
 
 
 def read_token_later(lock, options, may_read):
