@@ -16,6 +16,7 @@ from holdfast.core.expiry import NOT_RENEWED, expiry_text
 from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
+from holdfast.core.ticks import last_tick_ms
 from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost, Rejected
 from holdfast_common.protocol.agent import ClaimedHold
@@ -127,7 +128,8 @@ class AdoptedLock(HeldLock):
     @property
     def _renewal_ms(self) -> float:
         """The time of the next renewal. A quota may have granted less than the TTL."""
-        return self._sent_ms + (self._until_ms - self._sent_ms) / RENEWALS_PER_TTL
+        interval_ms = (self._until_ms - self._sent_ms) / RENEWALS_PER_TTL
+        return last_tick_ms(self._sent_ms, interval_ms, self.upstream.core.lease_timers.offset_ms)
 
     @property
     def _expiry_text(self) -> str:
