@@ -31,7 +31,7 @@ _KEEP = sessions.SessionOperations.keep_alive
 _ASK, _COUNT, _ENDED = RateLimiter.ask, RateLimiter._count, RateLimiter.ended
 _ONE_LANE = patches(
     patch(RateLimiter, "ask", lambda self, tenant, count, lane=0, **more: _ASK(self, tenant, count, **more)),
-    patch(RateLimiter, "_count", lambda self, tenant, what, count, lane: _COUNT(self, tenant, what, count, NO_GROUP)),
+    patch(RateLimiter, "_count", lambda self, tenant, how, n, _, *more: _COUNT(self, tenant, how, n, NO_GROUP, *more)),
     patch(RateLimiter, "ended", lambda self, tenant, count, took_s, lane=0: _ENDED(self, tenant, count, took_s)),
 )
 _META_DOWN = _scenario("test_holders_move_to_restarted_routers_while_the_meta_group_is_down")

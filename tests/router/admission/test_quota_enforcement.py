@@ -139,6 +139,7 @@ async def test_throttling_spares_releases_and_renewals_and_other_tenants(slow_se
         await other.answers(other.group_of(NAME), section(number, seq, asked))
     assert await sdk.request(group, section(client, 301, [Op(Kind.ACQUIRE, 301, NAME)])) == Code.THROTTLED
     assert sdk.refusal.retry_after_ms > 1000 * BURST / 4 / SLOW_RATE, "the overdraft must be repaid first"
+    assert (await status(slow_service))["under_way"] == 0, "a renewal ends with the weight that it was admitted with"
 
 
 async def test_ending_own_session_has_priority_but_ending_another_does_not(slow_service: Service) -> None:
@@ -158,6 +159,7 @@ async def test_admin_requests_are_charged_but_served_when_rate_is_exhausted(slow
     await overdraw(sdk)
     assert await sdk.request(group, section(client, 1, [Op(Kind.ACQUIRE, 1, NAME)])) == Code.THROTTLED
     assert sdk.refusal.retry_after_ms > 1000 * BURST / 4 / SLOW_RATE, "the overdraft must be repaid first"
+    assert (await status(slow_service))["under_way"] == 0, "a renewal ends with the weight that it was admitted with"
 
 
 @pytest.mark.long

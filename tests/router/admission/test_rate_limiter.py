@@ -13,7 +13,13 @@ from holdfast_common.protocol.frames import Kind
 from holdfast_common.protocol.operations import all_priority
 from holdfast_common.protocol.tenants import Quotas
 from holdfast_router.admission.decision import IN_FLIGHT, LATER, RATE, DecisionCallback, Denied, Later
-from holdfast_router.admission.limiter import NOTIFICATIONS_PER_OPERATION, ROWS_PER_OPERATION, LocalLimiter, RateLimiter
+from holdfast_router.admission.limiter import (
+    NOTIFICATIONS_PER_OPERATION,
+    ROWS_PER_OPERATION,
+    LocalLimiter,
+    RateLimiter,
+    in_flight_weight,
+)
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
 
@@ -202,6 +208,18 @@ def test_operations_in_flight_to_one_group_do_not_count_in_another() -> None:
     assert isinstance(denied, Denied)
     assert denied.quota == IN_FLIGHT
     assert limiter.ask(1, 30, 2) is None
+
+
+@pytest.mark.parametrize("acquires", [0, 1])
+def test_burst_of_renewals_leaves_room_in_flight_and_is_still_limited(acquires: int) -> None:
+    limiter = Tenants(in_flight=30).limiter
+    for _ in range(2):
+        assert limiter.ask(1, 150 + acquires, 1, priority=not acquires, renewals=150) is None
+    assert isinstance(limiter.ask(1, 1, 1), Denied)
+    limiter.ended(1, in_flight_weight(150 + acquires, 150), 0.01, 1)
+    assert limiter.ask(1, 1, 1) is None
+    limiter.ended(1, in_flight_weight(151 + acquires, 150), 0.01, 1)
+    assert limiter.status()["under_way"] == 0
 
 
 def test_unpaid_operations_are_limited_in_flight_and_cost_nothing_until_charged() -> None:
