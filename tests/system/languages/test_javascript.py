@@ -85,6 +85,18 @@ assert.equal(lock.signal.reason.reason, 'stolen')
     run(program, cluster)
 
 
+def test_release_leaves_no_timer_that_delays_the_exit_where_timers_have_no_unref(cluster):
+    program = """
+const lock = await holdfast.lock('exiting', { ttlMs: 120_000, maxStepMs: 1000 })
+const start = setTimeout
+globalThis.setTimeout = (callback) => Number(start(callback, 3_600_000))
+const released = lock.release()
+globalThis.setTimeout = start
+await released
+"""
+    run(program, cluster)
+
+
 def test_ttl_may_be_a_fraction_or_a_numeric_string_but_not_other_text(cluster):
     program = f"""
 import {{ Holdfast }} from '{CLIENT}'

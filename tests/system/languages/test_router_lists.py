@@ -79,6 +79,17 @@ def test_new_client_gets_a_lock_although_the_first_router_has_failed(clients, cl
     for_each(clients, scenario)
 
 
+def test_holder_keeps_its_lock_if_its_router_goes_silent_before_the_first_stream(clients, cluster):
+    def scenario(client):
+        with HoldProxy(cluster.http_url) as first, Worker(client, cluster, f"{first.url},{cluster.http_url}") as worker:
+            worker.await_grant()
+            first.drop_everything()
+            worker.keeps_lock(LEASE_S_MAX)
+            worker.releases()
+
+    for_each(clients, scenario)
+
+
 class BrokenProxy(HoldProxy):
     def should_cut(self, connection, data, *, is_request):
         return True
