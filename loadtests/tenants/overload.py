@@ -6,7 +6,7 @@ with the medians of several rounds, and a table to standard error.
 
 Goodput counts the cycles that complete within the caller's timeout, where a cycle is a batch of acquires and their
 releases. CPU time covers the routers and the nodes. Each overload is compared with the mean of the peaks before and
-after it. Meanwhile, each tenant renews a lock, and a quiet tenant makes ten cycles a second.
+after it. Meanwhile, each tenant renews a lock, and a quiet tenant makes ten cycles a second from its own process.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ import statistics
 import sys
 import time
 from collections.abc import Awaitable
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
 from math import inf
 from pathlib import Path
@@ -40,6 +41,7 @@ from loadtests.harness.cpu import CpuMeter, pinned, with_children
 from loadtests.harness.routers import Router, routers_of
 from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, numbers, show, table_of
+from loadtests.harness.workers import Workers
 
 from .client_line import GIVE_UP_S, ClientLine
 from .frame_line import TTL_MS, FrameLine, Tally
@@ -108,35 +110,26 @@ class Load:
         self._closed_loop = False
         self._clients: list[Any] = []
         self.lines: list[Line] = []
-        self.quiet_lines: list[Line] = []
         self.holders: list[Holder] = []
 
-    async def open(self, tenants: list[tuple[int, str]], options: argparse.Namespace) -> None:
-        """Connect the callers of these tenants, given by number and key. The first is the quiet one."""
-        quiet, *busy = tenants
-        count = options.lines if self._interface == "sdk" else options.callers
-        self.lines = await self._open_lines(busy, count, options.size)
-        self.quiet_lines = await self._open_lines([quiet], 1 if self._interface == "sdk" else 5 * QUIET_RATE, 1)
-        for line in self.quiet_lines:  # New connections from one address share a queue.
-            line.begin(time.perf_counter())
+    async def hold_locks(self, tenants: list[tuple[int, str]]) -> None:
         for index, tenant in enumerate(tenants):
             self.holders.append(holder := Holder(await self._connect(*tenant, index), TTL_MS / 3000))
             await holder.begin()
 
-    async def _open_lines(self, tenants: list[tuple[int, str]], count: int, size: int) -> list[Line]:
-        lines: list[Line] = []
+    async def open(self, tenants: list[tuple[int, str]], count: int, size: int) -> None:
+        """Open ``count`` lines, and divide them among these tenants, given by number and key."""
         clients: dict[int, Any] = {}
         for index in range(count):
             nth, (tenant, key) = index // len(tenants), tenants[index % len(tenants)]
             if self._interface == "sdk":
-                lines.append(line := FrameLine(index, size, GIVE_UP_S, self._ended))
+                self.lines.append(line := FrameLine(index, size, GIVE_UP_S, self._ended))
                 await line.open(_address(self._routers[index % len(self._routers)].url), key)
                 line.place(tenant)
             else:
                 if self._interface != "grpc" or nth % CALLERS_PER_CHANNEL == 0:
                     clients[tenant] = await self._connect(tenant, key, index)
-                lines.append(ClientLine(clients[tenant], GIVE_UP_S, self._ended))
-        return lines
+                self.lines.append(ClientLine(clients[tenant], GIVE_UP_S, self._ended))
 
     async def _connect(self, tenant: int, key: str, index: int) -> Any:
         router, client = self._routers[index % len(self._routers)], None
@@ -155,8 +148,8 @@ class Load:
     async def close(self) -> None:
         for holder in self.holders:
             holder.end()
-        await self._drain()
-        for line in (*self.lines, *self.quiet_lines):
+        await self.drain()
+        for line in self.lines:
             if isinstance(line, FrameLine):
                 line.close()
         for client in self._clients:
@@ -166,14 +159,14 @@ class Load:
         if self._closed_loop:
             line.begin(time.perf_counter())
 
-    async def _drain(self) -> None:
+    async def drain(self) -> None:
         async with asyncio.timeout(12 * GIVE_UP_S):
-            while not all(line.is_idle for line in (*self.lines, *self.quiet_lines)):
+            while not all(line.is_idle for line in self.lines):
                 await asyncio.sleep(0.05)
 
     async def peak(self, seconds: float, cycles: int) -> Phase:
         """Measure the peak throughput, with this number of cycles in flight."""
-        await self._drain()
+        await self.drain()
         self._closed_loop = True
         for index in range(cycles):
             line = self.lines[index % len(self.lines)]
@@ -182,7 +175,7 @@ class Load:
         await asyncio.sleep(1.0)
         phase = await self._measure(seconds, asyncio.sleep(seconds))
         self._closed_loop = False
-        await self._drain()
+        await self.drain()
         return phase
 
     async def offered(self, seconds: float, rate: float, *, obeys: bool) -> Phase:
@@ -209,6 +202,40 @@ class Load:
             for name, process in self._processes.items():
                 rss[name] = max(rss.get(name, 0.0), round(process.memory_info().rss / 2**20, 1))
             await asyncio.sleep(POLL_S)
+
+
+class QuietTenant:
+    """The quiet tenant's callers, which run as a worker in their own process.
+
+    In the load's process, their gRPC responses would wait for seconds behind those of thousands of other callers, and
+    that wait would count as the router's.
+    """
+
+    _load: Load
+
+    def __init__(self, cluster: LocalCluster, routers: list[Router]) -> None:
+        self._cluster, self._routers = cluster, routers
+
+    async def open(self, interface: str, tenant: tuple[int, str]) -> None:
+        self._load = Load(self._cluster, self._routers, interface)
+        await self._load.open([tenant], 1 if interface == "sdk" else 5 * QUIET_RATE, 1)
+        for line in self._load.lines:  # New connections from one address share a queue.
+            line.begin(time.perf_counter())
+        await self._load.drain()
+
+    async def run(self, seconds: float) -> Tally:
+        phase = await self._load.offered(seconds, QUIET_RATE, obeys=False)
+        await self._load.drain()
+        return phase.tally
+
+    async def close(self) -> None:
+        await self._load.close()
+
+
+async def quiet_worker(
+    cluster: LocalCluster, routers: list[Router], stack: AsyncExitStack, numbers: range
+) -> list[QuietTenant]:
+    return [QuietTenant(cluster, routers)]
 
 
 async def pace(lines: list[Line], seconds: float, rate: float) -> None:
@@ -251,26 +278,24 @@ async def recovery_s(load: Load, rate: float, usual_s: float) -> float:
 
 
 async def overload(
-    load: Load, peak: Phase, cycles: int, times: float, obeys: bool, options: argparse.Namespace
+    load: Load, quiet: Workers, peak: Phase, cycles: int, times: float, obeys: bool, options: argparse.Namespace
 ) -> tuple[dict[str, object], Phase]:
     """Measure one overload, the normal load before it and the recovery. Also return the peak after it."""
-    rate, quiet = peak.goodput, Tally()
+    rate = peak.goodput
     normal = await load.offered(options.peak_seconds / 2, NORMAL_LOAD * rate, obeys=False)
-    for line in load.quiet_lines:
-        line.tally, line.obeys = quiet, False
-    over, _ = await asyncio.gather(
-        load.offered(options.seconds, times * rate, obeys=obeys), pace(load.quiet_lines, options.seconds, QUIET_RATE)
-    )
+    quiet.start(QuietTenant.run, options.seconds)
+    over = await load.offered(options.seconds, times * rate, obeys=obeys)
     usual_s = sorted(normal.tally.took_s)[int(0.99 * len(normal.tally.took_s))]
     recovered_s = await recovery_s(load, NORMAL_LOAD * rate, usual_s)
     after = await load.peak(options.peak_seconds, cycles)
+    (quiet_tally,) = await asyncio.to_thread(quiet.results)
     beside, renewals = (peak, after), [holder.taken() for holder in load.holders]
     return {
         "goodput_per_cpu_of_peak": round(over.per_cpu / statistics.mean(each.per_cpu for each in beside), 3),
         "goodput_of_peak": round(over.goodput / statistics.mean(each.goodput for each in beside), 3),
         "recovery_s": recovered_s,
-        "quiet_p99_ms": quantile_ms(quiet.took_s, 0.99),
-        "quiet_refused": quiet.refused,
+        "quiet_p99_ms": quantile_ms(quiet_tally.took_s, 0.99),
+        "quiet_refused": quiet_tally.refused,
         "failed_renewals": sum(sum(each.refused.values()) for each in renewals),
         "slowest_renewal_ms": max(each.slowest_ms for each in renewals),
         "peak_before": peak.figures(),
@@ -280,7 +305,9 @@ async def overload(
     }, after
 
 
-async def run_interface(load: Load, interface: str, options: argparse.Namespace) -> list[dict[str, Any]]:
+async def run_interface(
+    load: Load, quiet: Workers, interface: str, options: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Return the results for each multiple of the peak."""
     tried = {
         each * options.lines: await load.peak(options.peak_seconds / 3, each * options.lines) for each in (1, 2, 4)
@@ -298,7 +325,7 @@ async def run_interface(load: Load, interface: str, options: argparse.Namespace)
     for times, name in product(options.times, options.clients):
         rounds: list[Any] = []
         for _ in range(options.rounds):
-            result, peak = await overload(load, peak, cycles, times, name == "obeying", options)
+            result, peak = await overload(load, quiet, peak, cycles, times, name == "obeying", options)
             rounds.append(result)
             print(json.dumps({name: result}), file=sys.stderr, flush=True)
         keys = ("goodput_per_cpu_of_peak", "goodput_of_peak", "recovery_s")
@@ -307,17 +334,25 @@ async def run_interface(load: Load, interface: str, options: argparse.Namespace)
     return list(found.values())
 
 
-async def run(cluster: LocalCluster, routers: list[Router], options: argparse.Namespace) -> list[dict[str, Any]]:
+async def run(
+    cluster: LocalCluster, routers: list[Router], quiet: Workers, options: argparse.Namespace
+) -> list[dict[str, Any]]:
     async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
         # No quota may keep a tenant from sending its part of the overload.
         made = [await admin.create_tenant(f"team-{each}", plan="unlimited") for each in range(options.tenants + 1)]
     await asyncio.sleep(1)  # Every router learns of a change within a second.
+    tenants = [(each.tenant.number, each.api_key) for each in made]
     found = []
     for interface in options.interfaces:
         load = Load(cluster, routers, interface)
-        await load.open([(each.tenant.number, each.api_key) for each in made], options)
-        found += await run_interface(load, interface, options)
+        await load.open(tenants[1:], options.lines if interface == "sdk" else options.callers, options.size)
+        quiet.start(QuietTenant.open, interface, tenants[0])
+        await asyncio.to_thread(quiet.results)
+        await load.hold_locks(tenants)
+        found += await run_interface(load, quiet, interface, options)
         await load.close()
+        quiet.start(QuietTenant.close)
+        await asyncio.to_thread(quiet.results)
     return found
 
 
@@ -379,13 +414,16 @@ def main() -> None:
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(shape=Shape(3, options.groups, 3)))
         routers = stack.enter_context(routers_of(cluster, options.routers))
+        # Fork before grpcio starts its threads.
+        quiet = stack.enter_context(Workers(partial(quiet_worker, cluster, routers), 1, 1))
         if options.pin:
             cores = os.sched_getaffinity(0)
             servers = {pid: {min(cores)} for pid in with_children(server_pids(cluster, routers).values())}
-            stack.enter_context(pinned(servers | {os.getpid(): {max(cores)}}, cores))
+            callers = {pid: {max(cores)} for pid in (os.getpid(), *quiet.pids) if pid}
+            stack.enter_context(pinned(servers | callers, cores))
         for node in cluster.nodes.values() if options.slow_nodes else ():
             lower_priority(node.pid)
-        found = uvloop.run(run(cluster, routers, options))
+        found = uvloop.run(run(cluster, routers, quiet, options))
     show(overload_table(found, options.clients), stderr=True)
     for each in found:
         print(json.dumps(each, indent=1))
