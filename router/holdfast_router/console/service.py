@@ -113,8 +113,9 @@ class _LockQuery(_TenantQuery, frozen=True, kw_only=True):
     name: str
 
 
-class _PageQuery(BaseRequest, frozen=True, kw_only=True):
+class _TenantsQuery(BaseRequest, frozen=True, kw_only=True):
     cursor: Annotated[str, Meta(max_length=100)] = ""
+    text: str = ""
 
 
 class SignedIn(Struct, frozen=True):
@@ -371,8 +372,8 @@ class Console:
         return json_of(choices)
 
     async def _get_tenants(self, request: Request) -> ASGIApp:
-        caller, query = self._require_operator(request), read_query(request, _PageQuery)
-        page = await self._operations.administer(caller, admin.ListTenants(query.cursor))
+        caller, query = self._require_operator(request), read_query(request, _TenantsQuery)
+        page = await self._operations.administer(caller, admin.ListTenants(query.cursor, text=query.text))
         assert isinstance(page, admin.TenantPage)
         owners = [(tenant.number, tenant.created_ms) for tenant in page.tenants]
         usage, rates = await asyncio.gather(

@@ -36,6 +36,16 @@ def test_only_the_operator_reads_the_totals(served: Served, visitor: Visitor) ->
     assert visitor.get("/console/totals?since_ms=9&until_ms=8").status_code == 400
 
 
+def test_search_pages_through_the_matches_only(served: Served) -> None:
+    for name in ("paged-a", "paged-b", "paged-c"):
+        served.admin("tenant.create", id=name, display="Other" if name == "paged-b" else "Große Straße")
+    first = served.admin("tenant.list", text="STRASSE", limit=1)
+    second = served.admin("tenant.list", text="STRASSE", limit=1, cursor=first["cursor"])
+    assert [one["id"] for one in first["tenants"] + second["tenants"]] == ["paged-a", "paged-c"]
+    assert second["cursor"] == ""
+    assert served.post("/v1/admin", served.shop, type="tenant.list", text="paged")["result"]["tenants"] == []
+
+
 @needs_browser
 @pytest.mark.long
 def test_page_shows_and_sorts_the_counts_of_its_range(served: Served, browser: Browser, troubled: str) -> None:

@@ -3,6 +3,7 @@
 import secrets
 
 import pytest
+from selenium.webdriver import ActionChains, Keys
 
 import holdfast.sync
 
@@ -75,12 +76,34 @@ def test_order_and_page_of_tenants_survive_a_change_of_range(served, browser):
             browser.one(f'[data-page="#{browser.current_url.partition("#")[2]}"]')
             assert browser.current_url != before
             expect(browser, "Tenants", "Tenant", names[29::-1])
-    search(browser, tenant="shop")
+    browser.open("tenants?range=7d&text=shop")
+    browser.press("shop", "tbody")
     browser.press("Account")
     for page in ("API keys", "Audit log", "Quotas"):
         browser.press(page, "main nav")
         browser.one("h1", page)
     assert browser.texts(".range [aria-current]") == ["Last 7 days"]
+
+
+def test_tenant_is_found_opened_and_suspended_by_a_part_of_its_name(served, browser, tenant):
+    def find(text):
+        browser.open("tenants")
+        ActionChains(browser).send_keys("/", text, Keys.ENTER).perform()
+        browser.one('[data-page*="text="]')
+
+    browser.sign_in(served.cluster.operator_key)
+    find("<no such>")
+    browser.one("main .empty", "No tenant matches")
+    for text in (f" {tenant[0][3:].upper()} ", f"display of {tenant[0][:3:-1]}"):
+        find(text)
+        expect(browser, "Tenants", "Tenant", [tenant[0]])
+    ActionChains(browser).send_keys(Keys.ENTER).perform()
+    browser.one("nav .tenant", tenant[0])
+    browser.press("Account")
+    browser.press("Suspend")
+    browser.one("dialog [name=reason]").send_keys("unpaid", Keys.ENTER)
+    browser.one("main button", "Resume")
+    assert served.admin("tenant.show", tenant=tenant[0])["state"] == "suspended"
 
 
 def test_traces_keep_their_order_and_are_found_by_any_form_of_their_id(served, browser, tenant):

@@ -150,7 +150,8 @@ async function open() {
     draw(page, scope, loaded, problem);
     if (isFirst) {
       window.scrollTo(0, 0);
-      if (app.dataset.page !== undefined) document.querySelector("h1").focus();
+      // The first match of a search would otherwise be many presses of Tab away.
+      if (app.dataset.page !== undefined) (document.querySelector("[data-match]") ?? document.querySelector("h1")).focus();
       isFirst = false;
     }
     app.dataset.page = location.hash;

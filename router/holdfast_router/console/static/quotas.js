@@ -3,7 +3,8 @@
 import { bar, h, hint, note, number, panel, table } from "./dom.js";
 import { rateUse, reasonOf, refusals } from "./outcomes.js";
 import { chartNotice, chartRange, rangeChoice, rangeOf } from "./range.js";
-import { QUOTAS, editQuotas } from "./tenant_forms.js";
+import { QUOTAS } from "./tenant_forms.js";
+import { tenantActions } from "./tenants.js";
 import { incomplete, loadUsage } from "./usage.js";
 
 function failureTable(caption, counts) {
@@ -50,7 +51,7 @@ export const quotas = {
         "div",
         { class: "toolbar" },
         h("p", { class: "lead" }, `Plan ${tenant.plan}, weight ${tenant.weight}.`, !mayEdit && " Only the cluster's operator can change quotas."),
-        mayEdit && h("button", { type: "button", onclick: () => editQuotas(scope, tenant) }, "Edit quotas …"),
+        mayEdit && tenantActions(scope, tenant),
       ),
       chart && [rangeChoice(scope, range), chartNotice(chart)],
       renewalWarning(usage),

@@ -24,13 +24,13 @@ export async function loadTenants(scope, read) {
 }
 
 /** Return the table and its buttons. `rows` has a row for each loaded tenant, and the first column is sorted as "id". */
-export function tenantTable(scope, caption, columns, rows) {
+export function tenantTable(scope, caption, columns, rows, empty = "There are no tenants.") {
   const start = startOf(scope);
   const limit = start + PAGE;
   // Keep the router's order of ids, which differs from the browser's order of strings.
   const ranked = rows.map((row, id) => ({ ...row, values: { ...row.values, id } }));
   return [
-    sortable(scope, caption, columns, ranked, start ? "There are no further tenants." : "There are no tenants.", { order: BY_ID, start, limit }),
+    sortable(scope, caption, columns, ranked, start ? "There are no further tenants." : empty, { order: BY_ID, start, limit }),
     pager(scope, rows.length > limit ? String(limit) : ""),
   ];
 }

@@ -9,12 +9,14 @@ import { loadTenants, tenantTable } from "./tenant_table.js";
 import { NO_COUNTS, loadTotals, tenantsRange, totalsChart } from "./totals.js";
 import { searchForm } from "./view.js";
 
-function actions(scope, tenant) {
+export function tenantActions(scope, tenant) {
   const button = (text, label, work) =>
     h("button", { type: "button", "aria-label": `${label} ${tenant.id}`, onclick: () => work(scope, tenant) }, `${text} …`);
   const state = tenant.state === "active" ? button("Suspend", "Suspend", suspendTenant) : button("Resume", "Resume", resumeTenant);
   return h("span", { class: "row-actions" }, button("Edit quotas", "Edit quotas of", editQuotas), state);
 }
+
+const textOf = (scope) => scope.params.text?.trim() ?? "";
 
 export const tenants = {
   id: "tenants",
@@ -23,16 +25,23 @@ export const tenants = {
   every: 4000,
   isPending: ({ totals }) => totals.note?.status === 429,
   async load(scope) {
-    const [found, totals] = await Promise.all([loadTenants(scope, (cursor) => ask("GET", query("tenants", { cursor }))), loadTotals(scope)]);
+    const read = (cursor) => ask("GET", query("tenants", { cursor, text: textOf(scope) }));
+    const [found, totals] = await Promise.all([loadTenants(scope, read), loadTotals(scope)]);
     return { ...found, totals };
   },
+  search: (scope) =>
+    searchForm(scope, [
+      field("Id or name", h("input", { type: "search", name: "text", value: textOf(scope), maxlength: 256, "aria-keyshortcuts": "/" })),
+      h("button", {}, "Search"),
+      scope.me.role === "admin" && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
+    ]),
   view(scope, found) {
     const mayEdit = scope.me.role === "admin";
     const amount = (value, limit, counted = value) => (value === undefined ? "–" : [number(value), bar(counted, limit)]);
     const hasPools = found.tenants.some(({ tenant }) => tenant.pool);
     const hasRates = found.parts.every((part) => part.has_rates);
     const [range, { sums }] = [tenantsRange(scope), found.totals];
-    const overviewOf = (tenant) => scope.to("overview", { tenant, ...range.params });
+    const link = ({ id }) => h("a", { href: scope.to("overview", { tenant: id, ...range.params }), "data-match": textOf(scope) !== "" }, id);
     const hasSums = Object.keys(sums?.steps ?? {}).length > 0;
     const failures = (count, isKnown = hasRates) => (isKnown ? h("span", { class: count ? "bad" : null }, number(count)) : "–");
     const reasons = (amounts) => refusals(amounts).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome)));
@@ -48,7 +57,7 @@ export const tenants = {
           key: tenant.id,
           values: { display: tenant.display, pool: tenant.pool, plan: tenant.plan, admitted: rate, refused, timeouts, held, waiting, sessions, ...past },
           cells: [
-            [h("a", { href: overviewOf(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "below warn" }, ` ${tenant.state}`)],
+            [link(tenant), tenant.state !== "active" && h("span", { class: "below warn" }, ` ${tenant.state}`)],
             tenant.display !== tenant.id && own(tenant.display),
             ...(hasPools ? [tenant.pool] : []),
             tenant.plan,
@@ -61,7 +70,7 @@ export const tenants = {
             amount(held, tenant.quotas.held, held_quota),
             amount(waiting, tenant.quotas.waiters),
             amount(sessions, tenant.quotas.sessions),
-            mayEdit && actions(scope, tenant),
+            mayEdit && tenantActions(scope, tenant),
           ],
         };
       });
@@ -73,15 +82,10 @@ export const tenants = {
       ["Sessions", "figure", "sessions"], ACTIONS,
     ];
     return [
-      searchForm(scope, [
-        field("Open tenant", h("input", { type: "search", name: "tenant", required: true, "aria-keyshortcuts": "/" })),
-        h("button", {}, "Open"),
-        mayEdit && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
-      ], ({ tenant }) => overviewOf(tenant.trim())),
       rangeChoice(scope, range),
       totalsChart(scope, found.totals),
       partial(found.parts.find((part) => part.coverage.missing)?.coverage, "The rates"),
-      tenantTable(scope, "Tenants", columns, rows),
+      tenantTable(scope, "Tenants", columns, rows, textOf(scope) ? "No tenant matches." : undefined),
     ];
   },
 };
