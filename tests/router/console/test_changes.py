@@ -76,6 +76,7 @@ def open_break(served, browser, name, readers):
     browser.sign_in(served.shop)
     browser.open(f"lock?name={name}")
     browser.press("Break lock")
+    browser.one("dialog label", f"All {readers} of these holders").click()
     field(browser, "reason").send_keys("hung")
     return grants
 
@@ -85,14 +86,14 @@ def replace_with_writer(served, name):
     return served.acquire(name)["token"]
 
 
-def test_break_is_refused_if_its_holders_have_changed(served, browser):
+def test_break_is_refused_if_its_holders_have_gone(served, browser):
     grants = open_break(served, browser, "changed", 2)
-    for at, (text, grant) in enumerate(zip(sorted(browser.texts("dialog li")), grants, strict=True)):
+    for at, (text, grant) in enumerate(zip(sorted(browser.texts(".targets label")[:-1]), grants, strict=True)):
         assert f"reader {at} (token {grant['token']}" in text
     assert browser.violations() == []
     writer = replace_with_writer(served, "changed")
     confirm(browser)
-    browser.one("dialog [role=alert]", "The holders have changed")
+    browser.one("dialog [role=alert]", "the holder has gone")
     assert holders(served, "changed") == {writer: ""}
 
 
@@ -104,6 +105,51 @@ def test_break_spares_a_holder_that_arrives_after_its_check(served, browser):
     assert holders(served, "raced") == {writer: ""}
 
 
+@pytest.mark.parametrize("kind", [{"mode": "shared"}, {"mode": "permits", "capacity": 3}], ids=["shared", "semaphore"])
+def test_one_holder_is_broken_while_others_come_and_go(served, browser, kind):
+    name = f"busy-{kind['mode']}"
+
+    def acquire(owner):
+        return served.acquire(name, metadata=owner, **kind)
+
+    def replace(grant):
+        served.post("/v1/release", served.shop, lock_id=grant["lock_id"])
+        return acquire("successor")
+
+    stuck, healthy, passing = map(acquire, ("<b>stuck</b>", "healthy", "passing"))
+    browser.sign_in(served.shop)
+    browser.open(f"lock?name={name}")
+    browser.press("Break lock")
+    browser.one("dialog")
+    type_keys(browser, "it hangs", Keys.ENTER)
+    browser.one("dialog [name=tokens]:invalid:focus")
+    browser.one("dialog label", "passing").click()
+    passing = replace(passing)
+    confirm(browser)
+    browser.one("dialog [role=alert]", "the holder has gone, so nothing was broken")
+    assert holders(served, name) == {grant["token"]: "" for grant in (stuck, healthy, passing)}
+
+    browser.one("dialog label", "<b>stuck</b>").click()
+    with delayed(browser, "lock.break"):
+        passing = replace(passing)
+    browser.one("#news.result", f"token {stuck['token']}, and the others keep it. A revoked hold ends when")
+    others = {healthy["token"]: "", passing["token"]: ""}
+    assert holders(served, name) == others | {stuck["token"]: "forced"}
+
+    browser.one("main .note", "A revoked hold ends when")
+    browser.press("Break lock")
+    browser.one("dialog label", "<b>stuck</b>").click()
+    field(browser, "now").click()
+    field(browser, "reason").send_keys("gone")
+    with losing_responses(browser, "lock.break"):
+        confirm(browser)
+        browser.one("dialog [role=alert]", "Outcome unknown")
+    others[acquire("successor")["token"]] = ""
+    confirm(browser)
+    browser.until(lambda: not browser.texts("dialog"))
+    assert holders(served, name) == others
+
+
 def test_break_of_many_holders_says_when_the_lock_passes_on_and_can_be_hastened(served, browser):
     grants = open_break(served, browser, "crowded", 30)
     with delayed(browser, "lock.break"):
@@ -113,6 +159,7 @@ def test_break_of_many_holders_says_when_the_lock_passes_on_and_can_be_hastened(
     served.admin("lock.break", tenant="shop", name="crowded", token=late)
     browser.one("main .note", "The lock passes on")
     browser.press("Break lock")
+    browser.one("dialog label", "All 31 of these holders").click()
     field(browser, "now").click()
     field(browser, "reason").send_keys("gone", Keys.ENTER)
     browser.one("main .empty", "This lock is not held")

@@ -311,6 +311,8 @@ def test_redis_key_without_ttl_is_shown_as_such_and_can_be_broken(served: Served
     browser.press("Break lock")
     browser.one("dialog p", "A Redis client cannot be notified")
     browser.one("dialog input[name=reason]").send_keys("test")
+    browser.press("Break lock", within="dialog")
+    browser.one("dialog [role=alert]", 'select "Do not wait"')
     browser.one("dialog input[name=now]").click()
     browser.press("Break lock", within="dialog")
     browser.one("main .empty", "This lock is not held")

@@ -157,7 +157,7 @@ window.addEventListener("beforeunload", (event) => document.querySelector("dialo
 export const reason = (who) =>
   field(
     `Reason (${who ? `sent to ${who} and ` : ""}recorded in the audit log)`,
-    h("input", { name: "reason", maxlength: 200, required: true, pattern: ".*\\S.*", title: "The reason must not consist only of spaces." }),
+    h("input", { name: "reason", maxlength: 200, required: true, autofocus: true, pattern: ".*\\S.*", title: "The reason must not consist only of spaces." }),
   );
 
 export const withoutWaiting = (who) =>

@@ -59,11 +59,12 @@ function holders(scope, lock) {
   const columns = [
     ["Owner", "aligned"], ...ORIGIN, ["Token", "figure"], ["Held for"], ["Lease expires in", "figure"], ["Mode"], ["Acquired"], ["Session"],
   ];
+  const revoked = lock.holders.filter((one) => one.leaving);
   const state = lock.closed_ms ? `Closed for ${duration(lock.closed_ms)} because a lease expired.` : "This lock is not held.";
   return [
     table("Holders", columns, rows, state),
     rows.length > 0 && hint("The times on this page omit any time for which the lock's group was down, because its clock then stops."),
-    rows.length > 0 && lock.holders.every((one) => one.leaving) && h("p", { class: "note warn" }, passesOn(lock)),
+    revoked.length > 0 && h("p", { class: "note warn" }, passesOn(lock, revoked)),
     lock.holder_count > rows.length && hint(`Showing the first ${rows.length} of ${number(lock.holder_count)} holders.`),
     lock.holders.some((one) => one.tree) && hint("A tree lock also conflicts with the tree locks above and below its name."),
   ];
@@ -216,9 +217,11 @@ export const lock = {
   },
 };
 
-/** Return when a lock passes on whose holders can no longer renew it. */
-const passesOn = ({ holders }) =>
-  `The lock passes on when ${holders.length > 1 ? "its holders stop" : "its holder stops"}, or else ` +
+/** Return when the holds of these `holders` end, which can no longer renew the lock. */
+const passesOn = (lock, holders) =>
+  (holders.length < lock.holder_count
+    ? "A revoked hold ends when its holder stops, or else "
+    : `The lock passes on when ${holders.length > 1 ? "its holders stop" : "its holder stops"}, or else `) +
   `${atTheLatest(Math.max(...holders.map((one) => one.remaining_ms)))}. To free it now, break it and select "Do not wait".`;
 
 const named = (scope, name) => h("p", {}, h("strong", {}, own(name, { class: "own all" })), ` (tenant ${scope.tenant})`);
@@ -290,35 +293,43 @@ export function forgetJob(scope, { name }) {
 }
 
 function breakLock(scope, lock) {
-  const tokensOf = ({ holders }) => holders.map((one) => one.token).sort((one, other) => one - other);
-  const tokens = tokensOf(lock);
+  const choice = (tokens, ...text) =>
+    h("label", { class: "check" }, h("input", { type: "radio", name: "tokens", value: tokens, required: true, checked: lock.holder_count === 1 }), h("span", {}, text));
   const holder = (one) =>
-    h("li", {}, ownerOf(one, { class: "own all" }), ` (token ${one.token}, `, modeOf(one, lock), ")", h("div", { class: "hint" }, origin(one)));
-  const unlisted = lock.holder_count - tokens.length;
+    choice(one.token, ownerOf(one, { class: "own all" }), ` (token ${one.token}, `, modeOf(one, lock), `, held for ${elapsed(one.held_ms)})`,
+      h("span", { class: "below hint" }, origin(one)));
+  const listed = lock.holders.map((one) => one.token);
+  const unlisted = lock.holder_count - listed.length;
   let present;
+  let chosen;
   change(scope, {
     title: "Break this lock?",
-    text: [
-      named(scope, lock.name),
-      h("ul", { class: "targets", "aria-label": "Holders that lose the lock" }, lock.holders.map(holder)),
+    text: named(scope, lock.name),
+    fields: [
+      h("div", { class: "targets", role: "radiogroup", "aria-label": "Holder that loses the lock" },
+        lock.holders.map(holder), listed.length > 1 && choice(listed.join(), `All ${listed.length} of these holders`)),
       unlisted > 0 && h("p", { class: "note warn" }, `The other ${number(unlisted)} holders keep the lock.`),
-      h("p", {}, "Each of these holders is notified that it must stop. The next waiter gets the lock when they have stopped or " +
-        "their leases have expired."),
+      h("p", {}, "A selected holder is notified that it must stop. Its hold ends when it has stopped or its lease has expired. " +
+        "All other holders keep the lock, including any that have acquired it meanwhile."),
       lock.holders[0]?.redis_type && h("p", {}, "A Redis client cannot be notified. Its key can no longer be extended, and " +
         "stays until it expires or is deleted. A key without a TTL can be broken only without waiting."),
+      reason("the holder"),
+      withoutWaiting("the holder"),
     ],
-    fields: [reason("the holder"), withoutWaiting("the holder")],
     action: "Break lock",
     danger: true,
     async request(given) {
+      const [token, now] = [given.tokens.split(",").map(Number), "now" in given];
       present = await reread(scope, lock);
-      if (String(tokensOf(present)) !== String(tokens)) throw refusal("The holders have changed. Cancel, and check who holds the lock now.");
-      // The tokens keep the request from hitting a holder that arrives after this check.
-      return ["lock.break", { tenant: scope.asked, name: lock.name, token: tokens, reason: given.reason, now: "now" in given }];
+      chosen = present.holders.filter((one) => token.includes(one.token));
+      if (!now && chosen.some((one) => one.persistent)) throw refusal('A Redis key without a TTL never expires. Delete it, or select "Do not wait".');
+      // The tokens keep the request from hitting a successor. The router refuses it if all their holders have gone.
+      return ["lock.break", { tenant: scope.asked, name: lock.name, token, reason: given.reason, now }];
     },
-    done: (given) => {
-      if (unlisted > 0) return `The lock was taken from ${tokens.length} holders. The others keep it.`;
-      return "now" in given ? "The lock was broken" : `The lock was broken. ${passesOn(present)}`;
+    done(given) {
+      const from = given.tokens.includes(",") ? "the listed holders that still had it" : `the holder with token ${given.tokens}`;
+      const result = chosen.length < present.holder_count ? `The lock was taken from ${from}, and the others keep it` : "The lock was broken";
+      return "now" in given || !chosen.length ? result : `${result}. ${passesOn(present, chosen)}`;
     },
     check: "Check whether this page shows the holders as being revoked, or as gone.",
   });
