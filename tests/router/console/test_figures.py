@@ -70,10 +70,15 @@ def test_connections_have_a_row_for_each_program_and_none_for_the_browser(served
         served.http.post(f"{served.origin}/v1/acquire", json={"name": f"a/{process}"}, headers=headers)
     over_http = [("HTTP", "first"), ("HTTP", "second"), ("HTTP", "\u2013")]
     with ExitStack() as stack:
-        for name in "ab":
-            url = served.cluster.resp_url.replace(served.cluster.api_key, key)
-            assert stack.enter_context(redis.Redis.from_url(url)).set(name, "1", nx=True, px=60_000)
-        assert listed() == [*over_http, ("Redis", "\u2013"), ("Redis", "\u2013")]
+        url = served.cluster.resp_url.replace(served.cluster.api_key, key)
+        _, named, greeting = clients = [
+            stack.enter_context(redis.Redis.from_url(url, client_name=name, protocol=3))
+            for name in (None, "<b>mailer</b>", None)
+        ]
+        assert all(client.ping() for client in clients)
+        named.auth(key)
+        greeting.execute_command("HELLO", 3, "AUTH", "default", key, "SETNAME", "greeter")
+        assert listed() == [*over_http, ("Redis", "<b>mailer</b>"), ("Redis", "greeter"), ("Redis", "\u2013")]
     browser.until(lambda: listed() == over_http)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import holdfast.sync
 
-from .browser import needs_browser
+from .browser import PHONE, needs_browser
 
 pytestmark = [needs_browser, pytest.mark.long]
 
@@ -43,6 +43,19 @@ def test_locks_are_paged_by_name_and_sorted_by_age(client, browser):
             expect(["oldest", "newest"])
             assert browser.rows("Locks in use")[0]["Process, key and address"].startswith(SHOWN)
             assert browser.violations() == []
+
+
+def test_phone_shows_the_end_of_a_contended_name(served, browser):
+    name = "customers/europe/" * 12 + "7"
+    served.acquire(name)
+    browser.sign_in(served.shop)
+    with served.waiting(name, 1):
+        browser.until(lambda: served.admin("lock.show", tenant="shop", name=name)["waiters"])
+        browser.look(PHONE)
+        browser.open("contention?prefix=customers")
+        shown = browser.one("tbody th bdi", name)
+        assert browser.execute_script("return arguments[0].scrollHeight <= arguments[0].clientHeight", shown)
+        assert browser.execute_script("return document.documentElement.scrollWidth") <= PHONE[0]
 
 
 def test_direction_controls_are_shown_as_code_points(client, browser):

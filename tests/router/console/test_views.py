@@ -137,7 +137,9 @@ def test_audit_log_finds_a_key_by_name_and_by_rotated_id(served, browser, tenant
     for query, actions, name in (
         ("target=integrations", ["key.rotate", "key.create"], "integrations"),
         (f"target={new['key']['id']}", ["key.rotate"], "integrations"),
+        ("target=key+integrations", ["key.rotate", "key.create"], "integrations"),
         ("key=integrations", ["key.create"], "monthly"),
+        ("key=key+integrations", ["key.create"], "monthly"),
         (f"key={new['key']['id']}", ["key.create"], "monthly"),
     ):
         browser.open(f"audit?{query}")

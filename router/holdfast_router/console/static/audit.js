@@ -86,9 +86,13 @@ export const audit = {
   allowed: (me) => me.role === "admin" && !me.prefix,
   async load(scope) {
     const key = scope.params.key?.trim() ?? "";
-    const byId = KEY_ID.test(key) && (await loadRecords(scope, key));
-    // A name can look like an id.
-    return byId.records?.length ? byId : loadRecords(scope, key && `name:${key}`);
+    // The table shows "key NAME". A name can itself begin like that, or look like an id.
+    const bare = key.replace(/^key /, "");
+    let found;
+    for (const filter of new Set([KEY_ID.test(bare) && bare, `name:${key}`, `name:${bare}`].filter(Boolean))) {
+      if (!found?.records.length) found = await loadRecords(scope, key && filter);
+    }
+    return found;
   },
   search(scope) {
     const { action = "", target = "", key = "", hours = "" } = scope.params;

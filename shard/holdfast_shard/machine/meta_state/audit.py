@@ -210,7 +210,9 @@ def _matches_filter(record: AuditRecord, query: AuditFilter) -> bool:
 def _is_about_key(record: AuditRecord, query: str) -> bool:
     """Return whether the record changes a key with this id or name. The target of a rotation is only the old id."""
     return record.action.startswith("key.") and any(
-        query in (key.get("id"), key.get("name")) for key in (record.before, record.after)
+        name in (key.get("id"), key.get("name"))
+        for key in (record.before, record.after)
+        for name in (query, query.removeprefix("key "))
     )
 
 
