@@ -11,7 +11,7 @@ from holdfast_common.protocol.usage import ROUTER_FAILURE_CAUSES, SHARE_REFUSALS
 from holdfast_common.servers.history import Outbox
 from holdfast_common.servers.telemetry.histogram import BOUNDS_S, Durations
 
-from ..admission.limiter import ADMITTED, RateLimiter
+from ..admission.limiter import RateLimiter
 from ..admission.meters import Meters
 
 _CAUSES: Final = (*ROUTER_FAILURE_CAUSES, *SHARE_REFUSALS)
@@ -38,7 +38,7 @@ class RouterSource:
             yield
 
     def _read(self, tenant: int) -> tuple[int, ...]:
-        admitted, requests = self._limiter.counts.get(tenant, {}).get(ADMITTED, 0), self._requests.get(tenant)
+        admitted, requests = self._meters.operations(tenant), self._requests.get(tenant)
         buckets = _ZEROS[len(_NAMES) :] if requests is None else requests.counts
         refusals = self._meters.refusals(tenant) | self._meters.share_refusals(tenant)
         return admitted, self._limiter.charged(tenant) - admitted, *refusals.values(), *buckets

@@ -44,22 +44,32 @@ class Router:
 
 
 CHARGES = {
-    "batch": (lambda limiter: limiter.ask(1, 7), 7),
-    "renewals": (lambda limiter: limiter.ask(1, 7, priority=True), 7),
-    "list": (lambda limiter: limiter.charge_rows(1, 7 * ROWS_PER_OPERATION), 0),
-    "notifications": (lambda limiter: limiter.told(1, 7 * NOTIFICATIONS_PER_OPERATION), 0),
-    "other": (lambda limiter: limiter.charge(1, 7), 0),
+    "batch": lambda limiter: limiter.ask(1, 7),
+    "renewals": lambda limiter: limiter.ask(1, 7, priority=True),
+    "list": lambda limiter: limiter.charge_rows(1, 7 * ROWS_PER_OPERATION),
+    "notifications": lambda limiter: limiter.told(1, 7 * NOTIFICATIONS_PER_OPERATION),
+    "other": lambda limiter: limiter.charge(1, 7),
 }
 
 
 @pytest.mark.parametrize("kind", CHARGES)
 def test_use_equals_the_tokens_taken_and_leaves_the_operation_count_alone(kind: str) -> None:
-    router, (charge, admitted) = Router(), CHARGES[kind]
-    charge(router.limiter)
+    router = Router()
+    CHARGES[kind](router.limiter)
     assert router.limiter.rate_limit_status(1).remaining == BURST - 7
     assert router.shown() == (7, 7)
-    assert router.history.counts.get("admitted", 0) == admitted
+    assert "admitted" not in router.history.counts
     assert router.meters.tick(bool, [1]) == []
+
+
+def test_history_loses_no_operations_when_a_key_is_revoked() -> None:
+    router = Router()
+    for key in ("old", "new"):
+        router.meters.use(Principal(1, key, KeyRole.READ), "here").reads += 3
+        router.meters.take_unreported(1, 0.0, 1)
+        router.meters.tick(lambda _: False, [1])
+        router.shown()
+    assert router.history.counts["admitted"] == 6
 
 
 def test_rejected_operations_are_no_use() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from urllib.parse import urlencode
 
@@ -120,3 +120,20 @@ def test_rejected_traces_are_those_of_rejected_requests(served: Served, browser:
     rows = rows_of(browser, "traces?only=failed", "Recent traces")
     assert [row["Outcome"][:3] for row in rows] == ["400", "403"]
     browser.one(".hint", "as invalid or forbidden, may leave none")
+
+
+def test_call_that_the_held_quota_refuses_is_one_refusal_and_no_operation(served: Served, browser: Browser) -> None:
+    def counts() -> list[tuple[str, str]]:
+        rows = rows_of(browser, "tenants", "Tenants")
+        return [(row["Operations"], row["Refusals"].split()[0]) for row in rows if row["Tenant"] == "full"]
+
+    key = served.admin("tenant.create", id="full", quotas={"held": 2})["api_key"]
+    with holdfast.sync.connect(served.cluster.url, key) as client, ExitStack() as locks:
+        granted = 0
+        for number in range(5):
+            with suppress(holdfast.QuotaExceeded):
+                locks.enter_context(client.lock(f"slot/{number}", ttl=600))
+                granted += 1
+    browser.sign_in(served.cluster.operator_key)
+    assert granted > 0
+    browser.until(lambda: counts() == [(str(2 * granted), str(5 - granted))])

@@ -77,7 +77,7 @@ class StatsPoint(Struct, frozen=True):
     covered_ms: int
     """The part of the step for which servers have reported. Divide a count by it to get a rate."""
     operations: int
-    """The number of operations that routers admitted."""
+    """The number of reads and writes, without refused calls and repeated attempts."""
     grants: int
     """The number of locks granted."""
     refusals: dict[str, int]

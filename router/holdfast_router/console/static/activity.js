@@ -38,7 +38,7 @@ function operationCharts(found, quotas) {
   const admitted = { name: "Operations", kind: "main", values: rate((rates) => summed(rates).admitted) };
   const charged = { name: "charged", kind: "other", values: rate((rates) => rates.charged ?? summed(rates).admitted) };
   const differs = charged.values.some((value, at) => value !== admitted.values[at]);
-  const operations = differs ? [charged, { ...admitted, name: "admitted" }] : [admitted];
+  const operations = differs ? [charged, { ...admitted, name: "served" }] : [admitted];
   const refused = refusalSeries(found, rate);
   const reason = refusals(found.totals).length === 1 ? `: ${refused[0].name}` : " per second";
   const failures = [{ name: "lost", kind: "bad", values: found.losses }, { name: "timeouts", kind: "warn", values: found.timeouts }];

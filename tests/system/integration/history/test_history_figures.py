@@ -23,7 +23,7 @@ PHASES, CYCLES, POLLS, TIMEOUTS, TIMEOUT_MS = 3, 5, 1100, 2, 50
 POLLED = [f"cron/{number}" for number in range(7)]
 GRANTS = CYCLES + len(POLLED) + 3
 """The grants of a phase. Each hold ends in it, one of them as a loss."""
-OPERATIONS = 2 * GRANTS - 1 + POLLS + len(POLLED) + TIMEOUTS + 1
+OPERATIONS = 2 * GRANTS - 1 + POLLS + len(POLLED) + TIMEOUTS
 HELD = len(POLLED) + 1
 
 
