@@ -24,6 +24,7 @@ _GAP_CAUSES = {
     "node": "reports of a node are missing",
     "all": "no server has reported",
     "size": "the history has reached its size",
+    "age": "the history does not reach back that far",
 }
 
 

@@ -50,6 +50,8 @@ from .stats import gaps_of
 
 DEFAULT_RANGE_MS: Final = 86_400_000
 RUNS_RANGE_MS: Final = 14 * DEFAULT_RANGE_MS
+KEPT_MS: Final = RUNS_RANGE_MS + 60_000
+"""The age beyond which records are gone. The margin is for callers that ask for two weeks by their own clocks."""
 # The layout of a cursor, which a router of another release may read, so it never changes.
 _POSITION: Final = struct.Struct(">3Q")
 
@@ -77,7 +79,7 @@ class IncidentReader:
         page = await self._recorders.query(query, RecordPage)
         records = await self._convert(scope.caller, page.records, principal.prefix)
         cursor = self._cursors.encode(page.records[-1].position) if page.has_more else ""
-        if after is not None or scope.tenant is None:
+        if after is not None:
             return LockRecords(records, cursor, None, [])
         return LockRecords(records, cursor, *await self._find_missing(scope, [kind], since_ms, until_ms))
 
@@ -137,10 +139,16 @@ class IncidentReader:
     async def _find_missing(
         self, scope: Scope, kinds: Sequence[RecordKind], since_ms: int, until_ms: int
     ) -> tuple[int | None, list[HistoryGap]]:
-        """Return the number of dropped records, if the caller may see it, and the gaps in the nodes' reports."""
+        """Return the number of dropped records, if the caller may see it, and the periods that may lack records."""
         series = await self._recorders.query(scope.find_points(since_ms, until_ms), Series)
         dropped = sum(step.point.counts.get(DROPPED + kind.name.lower(), 0) for step in series.steps for kind in kinds)
-        return dropped if scope.sees_totals else None, [gap for gap in gaps_of(series) if gap.cause in ("node", "all")]
+        gaps = [gap for gap in gaps_of(series) if gap.cause in ("node", "all")]
+        # A range that only begins before the first report has no gap, or every new cluster would show one.
+        is_before_history = not series.steps and not gaps and until_ms <= series.through_ms
+        start_ms = until_ms if is_before_history else min(self._directory.cluster_clock.now_ms() - KEPT_MS, until_ms)
+        if since_ms < start_ms:
+            gaps.insert(0, HistoryGap(since_ms, start_ms, "age"))
+        return dropped if scope.sees_totals and scope.tenant is not None else None, gaps
 
 
 def _prefix_of(request: ListLockRecords) -> str:

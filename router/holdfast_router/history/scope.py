@@ -36,8 +36,9 @@ class Scope:
     """Whether the caller may see figures that cover all lock names: charts, usage and counts of dropped records."""
 
     def find_points(self, since_ms: int, until_ms: int, step_ms: int = 0) -> FindPoints:
-        assert self.tenant is not None, "points belong to one tenant"
-        return FindPoints(self.caller, owner_of(self.tenant), since_ms, until_ms, step_ms, self.prefix)
+        """Return the query for the tenant's points. Without a tenant, it finds only the steps and the gaps."""
+        owner = (OPERATOR, 0) if self.tenant is None else owner_of(self.tenant)
+        return FindPoints(self.caller, owner, since_ms, until_ms, step_ms, self.prefix)
 
     def find_records(
         self,

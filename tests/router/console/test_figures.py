@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from urllib.parse import urlencode
 
 import pytest
@@ -137,3 +137,21 @@ def test_call_that_the_held_quota_refuses_is_one_refusal_and_no_operation(served
     browser.sign_in(served.cluster.operator_key)
     assert granted > 0
     browser.until(lambda: counts() == [(str(2 * granted), str(5 - granted))])
+
+
+def test_losses_before_the_history_are_not_known(served: Served, browser: Browser) -> None:
+    def days_ago(since: int, until: int) -> str:
+        now = datetime.now(UTC)
+        return urlencode({"since": (now - timedelta(since)).isoformat(), "until": (now - timedelta(until)).isoformat()})
+
+    key = tenant(served, "forgetful").shop
+    browser.until(lambda: served.admin("stats.list", tenant="forgetful")["points"])
+    browser.sign_in(key)
+    browser.open("losses?range=7d")
+    browser.one("main", "No lock was lost in the last 7 days")
+    for page in (f"losses?{days_ago(3, 2)}", f"period?{days_ago(30, 29)}", f"losses?{days_ago(20, 0)}"):
+        browser.open("locks")
+        browser.open(page)
+        assert "No lock was lost" not in browser.one("main", "Not known").text
+    until_ms = int(1000 * time.time()) - 86_400_000
+    assert [gap["cause"] for gap in served.admin("lock.lost", until_ms=until_ms)["gaps"]] == ["age"]

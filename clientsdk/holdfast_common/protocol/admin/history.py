@@ -117,8 +117,8 @@ class HistoryGap(Struct, frozen=True):
     to_ms: int
     """The end in Unix milliseconds."""
     cause: str
-    """``router`` or ``node`` if reports of such a server are missing, ``all`` if no server reported, or ``size`` if the
-    rows were evicted."""
+    """``router`` or ``node`` if reports of such a server are missing, ``all`` if no server reported, ``size`` if the
+    rows were evicted, or ``age`` if the history does not reach back that far."""
 
 
 class Stats(Struct, frozen=True):

@@ -91,4 +91,4 @@ class LockRecords(Struct, frozen=True):
     """The number of the tenant's records in or near the range, for all names, that exceeded the limits and were only
     counted. It is None on later pages, for an API key with a prefix, and for a list of all tenants."""
     gaps: list[HistoryGap]
-    """The periods for which records may be missing. Only the first page of one tenant has them."""
+    """The periods for which records may be missing. Only the first page has them."""

@@ -5,7 +5,7 @@ import { charts } from "./chart.js";
 import { bar, counted, elapsed, h, hint, number, panel, table } from "./dom.js";
 import { nameOf } from "./locks.js";
 import { reasonOf, refusals, summed } from "./outcomes.js";
-import { between } from "./range.js";
+import { between, noneOrUnknown } from "./range.js";
 
 const REFUSAL_KINDS = ["bad", "warn", "other"];
 /** The age up to which the end of a range counts as the present. */
@@ -109,7 +109,7 @@ export const latencyPanel = (total, range) =>
       "These times omit the pauses after which the SDK retries a refused operation, so an acquire takes far longer while a quota throttles it."),
   );
 
-export function contendedPanel(scope, contended, range) {
+export function contendedPanel(scope, contended, range, gaps) {
   const longest = Math.max(...contended.map((one) => one.waited_ms));
   const rows = contended.map((one) => ({
     key: one.name,
@@ -125,7 +125,7 @@ export function contendedPanel(scope, contended, range) {
     waiting > 0 &&
       h("p", { class: "note warn" }, h("a", { href: scope.to("contention") }, counted(waiting, "caller is", "callers are"), " waiting now"),
         ". This table counts a wait once it has ended."),
-    table("Contended locks in the range", columns, rows, `No wait for a lock ended ${range.within}.`),
+    table("Contended locks in the range", columns, rows, noneOrUnknown("No wait for a lock ended", range, gaps)),
   );
 }
 

@@ -3,7 +3,7 @@
 import { ask, orNote, query } from "./api.js";
 import { absolute, counted, elapsed, h, hint, own, panel, since, table } from "./dom.js";
 import { prefixOf, search } from "./locks.js";
-import { gapNotice, noHistory, rangeChoice, rangeOf } from "./range.js";
+import { gapNotice, noHistory, noneOrUnknown, rangeChoice, rangeOf } from "./range.js";
 import { rowsOf, showMore } from "./view.js";
 
 const SHOWN = 20;
@@ -43,26 +43,26 @@ function reasonOf({ reason, detail, outage }) {
   return [text, detail && [": ", own(detail, { class: "own all" })]];
 }
 
-export function lossTable(scope, { records }, range) {
+export function lossTable(scope, { records, gaps }, range) {
   const columns = [
     ["When", "short", when], ["Holder", null, (one) => party(one.holder, one.token)], ["Held for", "figure", (one) => elapsed(one.took_ms)],
     ["Reason", "wide", reasonOf],
   ];
   return [
-    recordTable(scope, "Lost locks", records, columns, `No lock was lost ${range.within}.`),
+    recordTable(scope, "Lost locks", records, columns, noneOrUnknown("No lock was lost", range, gaps)),
     records.some((one) => one.outage) &&
       hint("A loss in an outage may be dated after the service's return. Its holder lost the lock at most one TTL after the outage began."),
   ];
 }
 
-export function timeoutTable(scope, { records }, range) {
+export function timeoutTable(scope, { records, gaps }, range) {
   const columns = [
     ["When", "short", when], ["Waiter", null, (one) => party(one.waiter)],
     ["Waited", "figure", (one) => [elapsed(one.took_ms), one.reason === "cancelled" && h("small", { class: "below" }, " then cancelled")]],
     ["Waited for", null, (one) => party(one.holder, one.token)],
     ["Trace", null, (one) => one.trace_id && h("a", { href: scope.to("trace", { id: one.trace_id }) }, one.trace_id.slice(0, 8))],
   ];
-  return recordTable(scope, "Timed-out waits", records, columns, `No wait timed out ${range.within}.`);
+  return recordTable(scope, "Timed-out waits", records, columns, noneOrUnknown("No wait timed out", range, gaps));
 }
 
 /** Return a notice if the servers had too many records to keep them all. */

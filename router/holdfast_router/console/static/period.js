@@ -56,7 +56,7 @@ export const period = {
     if (failure) return [rangeChoice(scope, range), noHistory(failure.message)];
     const { covered } = stats;
     const link = (text, id) => h("a", { href: scope.to(id, covered.params) }, text);
-    const panels = [contendedPanel(scope, stats.contended.slice(0, SHOWN), covered), stats.total && latencyPanel(stats.total, covered)];
+    const panels = [contendedPanel(scope, stats.contended.slice(0, SHOWN), covered, lost.gaps), stats.total && latencyPanel(stats.total, covered)];
     return [
       rangeChoice(scope, range),
       gapNotice(stats.gaps),

@@ -7,7 +7,10 @@ const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
 const RANGES = { "5m": ["5 minutes", 5 * MINUTE], "1h": ["hour", HOUR], "24h": ["24 hours", DAY], "7d": ["7 days", 7 * DAY] };
 export const KEPT_MS = 14 * DAY;
 const GAPS_NAMED = 3;
-const CAUSES = { router: "a router did not report", node: "a node did not report", all: "no server reported", size: "the history was full" };
+const CAUSES = {
+  router: "a router did not report", node: "a node did not report", all: "no server reported", size: "the history was full",
+  age: "the history does not reach back that far",
+};
 
 const zone = new Intl.DateTimeFormat(undefined, { timeZoneName: "short" });
 
@@ -92,6 +95,10 @@ export function gapNotice(gaps = [], isFailing = false) {
   const text = gaps.length ? ` Data may be missing for ${named.join(", ")}${earlier}.` : " A router is not reporting.";
   return (gaps.length > 0 || isFailing) && h("p", { class: "note warn", "data-key": "gaps" }, h("strong", {}, "Partial history."), text);
 }
+
+/** Return the text for an empty list. It says that `nothing` has happened only if the history has no gaps. */
+export const noneOrUnknown = (nothing, range, gaps = []) =>
+  gaps.length ? `Not known: nothing is recorded ${range.within}, but the history is incomplete.` : `${nothing} ${range.within}.`;
 
 /** Return the reason why the history could not be read. */
 export const noHistory = (why) => h("p", { class: "no-history" }, h("strong", {}, "The history is not available: "), why);
