@@ -11,7 +11,17 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast_common.protocol.frames import Kind, OperationBatch, Options, Ranking, Stamped, encode
+from holdfast_common.protocol.frames import (
+    COUNTED_PART,
+    FURTHER_PART,
+    ONLY_PART,
+    Kind,
+    OperationBatch,
+    Options,
+    Ranking,
+    Stamped,
+    encode,
+)
 
 
 def build_batch(
@@ -131,6 +141,11 @@ def command_of(options: Options) -> bytes:
 def poll_options(count: int) -> Options:
     """Build the options of a POLLED."""
     return Options(limit=count)
+
+
+def claim_part_of(options: Options) -> int:
+    """Return which part of its call a CLAIM is. An unknown value means ``ONLY_PART``."""
+    return options.limit if options.limit in (COUNTED_PART, FURTHER_PART) else ONLY_PART
 
 
 def poll_count_of(options: Options) -> int:

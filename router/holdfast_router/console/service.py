@@ -140,6 +140,8 @@ class TenantActivity(Struct, frozen=True):
     """Whether ``recent`` is known. It comes from the history."""
     rate_quota: float | None = None
     """The use of the quota ``rate``, in which unlike in ``recent`` each operation counts with its cost."""
+    waiting: int | None = None
+    """The calls that wait. Unlike the waiters in ``used``, they include a claim only once."""
     down_groups: list[int] = []
     """The tenant's groups that have no leader or do not respond."""
     is_cut_off: bool = False
@@ -154,6 +156,7 @@ class TenantUse(Struct, frozen=True):
     recent: dict[str, float]
     held_quota: int | None = None
     rate_quota: float | None = None
+    waiting: int | None = None
 
 
 class TenantsActivity(Struct, frozen=True):
@@ -266,9 +269,9 @@ class Console:
         usage, rates = await asyncio.gather(
             self._usage([tenant.number]), self._activity.rates(caller.tenant, [owner_of(tenant)])
         )
-        used, held_quota = usage.get(tenant.number, (None, None))
+        used, held_quota, waiting = usage.get(tenant.number, (None, None, None))
         recent, charged = rates[0] if rates else UNKNOWN_RATES
-        activity = TenantActivity(info, used, recent, chart, coverage, held_quota, bool(rates), charged)
+        activity = TenantActivity(info, used, recent, chart, coverage, held_quota, bool(rates), charged, waiting)
         return self._with_service_state(activity)
 
     def _with_service_state(self, activity: TenantActivity) -> ASGIApp:
@@ -381,8 +384,8 @@ class Console:
         )
         rows = []
         for tenant, (recent, charged) in zip(page.tenants, rates or [UNKNOWN_RATES] * len(owners), strict=True):
-            used, held_quota = usage.get(tenant.number, (None, None))
-            rows.append(TenantUse(tenant, used, recent, held_quota, charged))
+            used, held_quota, waiting = usage.get(tenant.number, (None, None, None))
+            rows.append(TenantUse(tenant, used, recent, held_quota, charged, waiting))
         return json_of(TenantsActivity(rows, page.cursor, self._routers.history_coverage(operator=True), bool(rates)))
 
     async def _get_totals(self, request: Request) -> ASGIApp:

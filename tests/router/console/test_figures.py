@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
+from typing import Any
 from urllib.parse import urlencode
 
 import pytest
@@ -155,3 +157,33 @@ def test_losses_before_the_history_are_not_known(served: Served, browser: Browse
         assert "No lock was lost" not in browser.one("main", "Not known").text
     until_ms = int(1000 * time.time()) - 86_400_000
     assert [gap["cause"] for gap in served.admin("lock.lost", until_ms=until_ms)["gaps"]] == ["age"]
+
+
+def test_claim_in_several_groups_is_one_waiter_and_one_timeout(served: Served, browser: Browser) -> None:
+    def usage() -> dict[str, Any]:
+        found: dict[str, Any] = served.admin("usage.list", tenant="claiming")["tenants"][0]
+        return found
+
+    own, names = tenant(served, "claiming"), [f"gpu/{number}" for number in range(12)]
+    grants = [own.acquire(name) for name in names]
+    browser.sign_in(own.shop)
+    with holdfast.sync.connect(served.cluster.url, own.shop) as client, ThreadPoolExecutor() as threads:
+        for choice in ({"names": names}, {"prefix": "jobs/"}):
+            with pytest.raises(holdfast.LockTimeout), client.claim_any(**choice, wait=0.3):
+                pass
+            headers = {"Authorization": f"Bearer {own.shop}"}
+            assert own.http.post(f"{own.origin}/v1/claim", json={**choice, "wait_ms": 300}, headers=headers).is_error
+        claims = [threads.submit(own.post, "/v1/claim", own.shop, names=names, wait_ms=20_000) for _ in range(3)]
+        browser.until(lambda: usage()["quotas"]["waiters"]["used"] == 6)
+        rows = rows_of(browser, "contention", "Contended locks")
+        assert {row["Name"]: (row["Waiting"], row["Waits"]) for row in rows} == dict.fromkeys(names, ("3", "5"))
+        assert len(rows_of(browser, "lock?name=gpu/0", "Queue")) == 3
+        browser.one(".lead", "3 waiting")
+        browser.until(lambda: browser.texts(".summary strong")[4] == "3")
+        for name, grant in zip(names[:3], grants, strict=False):
+            own.post("/v1/release", own.shop, lock_id=grant["lock_id"])
+            browser.until(lambda name=name: name in [claim.result()["name"] for claim in claims if claim.done()])
+    browser.until(lambda: usage()["quotas"]["waiters"]["used"] == 0)
+    assert (usage()["timeouts"], usage()["failed"]["cancelled"]) == (4, 0)
+    rows = browser.until(lambda: (rows := rows_of(browser, "losses", "Timed-out waits"))[3:] and rows)
+    assert sorted(row["Lock"].partition("/")[0] for row in rows) == ["gpu", "gpu", "jobs", "jobs"]

@@ -536,8 +536,8 @@ class Book:
 
     def dequeue(self, waiter: Waiter) -> None:
         self.waiters.remove(waiter)
-        if waiter.wants is None:
-            self.diaries[waiter.name[0]].contention.append((self.clock, waiter.name[1], self.clock - waiter.asked))
+        for name in waiter.awaited_names:
+            self.diaries[waiter.name[0]].contention.append((self.clock, name, self.clock - waiter.asked))
 
     def holder_of(self, name: Name) -> str:
         holders = self.holders(name)

@@ -98,7 +98,8 @@ class Reads:
         )
         saved = book.mark(name, CHECKPOINT)
         checkpoint = saved and [saved.data, saved.value, False]
-        return [name[1], book.capacity(name), len(book.queue(name)), holders, closed, len(living), marks, checkpoint]
+        waiters, claims = len(book.queue(name)), sum(name[1] in each.awaited_names for each in book.claims_for(name))
+        return [name[1], book.capacity(name), waiters, holders, closed, len(living), marks, checkpoint, claims]
 
     def _jobs(self, tenant: int) -> list[object]:
         jobs = self._book.jobs
@@ -144,8 +145,8 @@ class Reads:
         book = self._book
         first_step = (book.clock - CONTENTION_MS) // CONTENTION_STEP_MS
         sample = [row[1:] for row in book.diaries[tenant].contention if row[0] // CONTENTION_STEP_MS >= first_step]
-        waiters = [waiter for waiter in book.waiters if waiter.name[0] == tenant and not waiter.wants]
-        sample += [(waiter.name[1], book.clock - waiter.asked) for waiter in waiters]
+        waiters = [waiter for waiter in book.waiters if waiter.name[0] == tenant]
+        sample += [(name, book.clock - waiter.asked) for waiter in waiters for name in waiter.awaited_names]
         rows = []
         for name in sorted({name for name, _ in sample if name.startswith(prefix)}):
             waits = [wait for other, wait in sample if other == name and wait is not None]

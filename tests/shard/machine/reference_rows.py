@@ -112,6 +112,11 @@ class Waiter:
     wants: str | frozenset[str] | None = None
     """The offer prefix or names that a claim waits for. A claim's ``name`` is not a valid lock name."""
 
+    @property
+    def awaited_names(self) -> list[str]:
+        """The lock names that the request lists. A claim by prefix has none."""
+        return [self.name[1]] if self.wants is None else [] if isinstance(self.wants, str) else sorted(self.wants)
+
 
 @dataclass(slots=True, eq=False)
 class Mark:

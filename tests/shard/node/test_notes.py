@@ -142,13 +142,13 @@ def test_timeout_names_holder_and_waiter(node: Node, held: str, wanted: str, opt
     assert node.waits() == [(wanted, "timed_out", "holder", 50)]
 
 
-def test_claim_of_held_names_is_noted_but_an_idle_worker_is_not(node: Node) -> None:
+def test_claim_of_held_names_and_claim_by_prefix_are_noted_when_they_time_out(node: Node) -> None:
     node.first.acquire("a", metadata=b"holder")
     node.second.op(Kind.CLAIM, wait=500, options=Options(cursor="a"))
     node.second.op(Kind.CLAIM, "queue/", wait=500)
     node.group.pass_time(500)
     node.end_round()
-    assert node.waits() == [("a", "timed_out", "holder", 500)]
+    assert node.waits() == [("a", "timed_out", "holder", 500), ("queue/", "timed_out", None, 500)]
 
 
 def test_flood_of_short_timeouts_is_counted_and_leaves_room_for_a_long_wait(node: Node) -> None:

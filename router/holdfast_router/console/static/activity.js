@@ -65,7 +65,7 @@ function useCharts(found, quotas) {
   const withMarks = hasMarks ? [{ name: "quota used", kind: "other", values: found.held_quota }] : [];
   return [
     { title: "Locks held", unit: COUNT, series: [...withMarks, locks], limit: quotas.held },
-    { title: "Waiting for a lock", unit: COUNT, series: [used("Waiting", 1)], limit: quotas.waiters },
+    { title: "Waiting for a lock", unit: COUNT, series: [used("Waiters quota used", 1)], limit: quotas.waiters },
     { title: "Sessions", unit: COUNT, series: [used("Sessions", 2)], limit: quotas.sessions },
   ];
 }
@@ -119,7 +119,7 @@ export function contendedPanel(scope, contended, range, gaps) {
     ["Name", "named"], ["Waits", "figure"], ["Failed attempts", "figure"], ["Time waited", "figure"],
     [h("span", { class: "unseen" }, "Time relative to the most contended lock"), "part narrow"],
   ];
-  const waiting = range.until_ms > Date.now() - RECENT_MS && scope.activity?.used?.[1];
+  const waiting = range.until_ms > Date.now() - RECENT_MS && scope.activity?.waiting;
   return panel(
     `Most contended locks ${range.within}`,
     waiting > 0 &&

@@ -243,26 +243,26 @@ function header(page, scope) {
 
 /** Return the summary of the tenant's current activity, which appears at the top of each of its pages. */
 function summary(scope) {
-  const { used, held_quota, tenant, recent, has_rates, coverage } = scope.activity;
+  const { used, held_quota, waiting, tenant, recent, has_rates, coverage } = scope.activity;
   const { refused = null, timeouts = null } = has_rates ? summed(recent) : {};
-  // Marks are not locks, but they use the same quota.
-  const marks = (count) => count > 0 && h("dd", {}, h("small", {}, `+ ${about(count)} for offers, jobs, gates, checkpoints`));
-  const figure = (name, value, limit, kind, counted = value) =>
+  // A quota can be used by more than its figure counts.
+  const further = (count, what) => count > 0 && h("dd", {}, h("small", {}, `+ ${about(count)} for ${what}`));
+  const figure = (name, value, limit, kind, counted = value, what = "") =>
     h(
       "div",
       { class: kind },
       h("dt", {}, name),
       h("dd", {}, h("strong", {}, value === null ? "–" : number(value)), limit && h("small", {}, ` of ${about(limit)}`)),
       limit && value !== null && h("dd", {}, bar(counted, limit)),
-      value !== null && marks(counted - value),
+      value !== null && further(counted - value, what),
     );
-  const [held, waiting, sessions] = used ?? [null, null, null];
+  const [held, waiters, sessions] = used ?? [null, null, null];
   const figures = [
     figure("Operations/s", has_rates ? rateUse(scope.activity) : null, tenant.quotas.rate),
     figure("Refused/s", refused, null, refused ? "bad" : null),
     figure("Timeouts/s", timeouts, null, timeouts ? "bad" : null),
-    figure("Locks held", held, tenant.quotas.held, null, held_quota),
-    figure("Waiting", waiting, tenant.quotas.waiters),
+    figure("Locks held", held, tenant.quotas.held, null, held_quota, "offers, jobs, gates, checkpoints"),
+    figure("Waiting", used ? waiting : null, tenant.quotas.waiters, null, waiters, "claims in further groups"),
     figure("Sessions", sessions, tenant.quotas.sessions),
   ];
   return h("section", { "aria-label": "Now", class: scope.isStale && "old" }, h("dl", { class: "summary" }, figures), partial(coverage, "The rates"));

@@ -47,10 +47,10 @@ export const tenants = {
     const reasons = (amounts) => refusals(amounts).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome)));
     const rows = found.tenants
       .filter(({ tenant }) => tenant.number)
-      .map(({ tenant, used, held_quota, rate_quota, recent }) => {
+      .map(({ tenant, used, held_quota, waiting, rate_quota, recent }) => {
         const { refused, timeouts } = summed(recent);
         const rate = rateUse({ rate_quota });
-        const [held, waiting, sessions] = used ?? [];
+        const [held, waiters, sessions] = used ?? [];
         const [operations, causes, losses] = sums?.tenants.get(tenant.id) ?? NO_COUNTS;
         const past = { operations, refusals: summed(causes).refused, losses };
         return {
@@ -68,7 +68,7 @@ export const tenants = {
             [failures(refused), reasons(recent)],
             failures(timeouts),
             amount(held, tenant.quotas.held, held_quota),
-            amount(waiting, tenant.quotas.waiters),
+            amount(used ? waiting : undefined, tenant.quotas.waiters, waiters),
             amount(sessions, tenant.quotas.sessions),
             mayEdit && tenantActions(scope, tenant),
           ],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from holdfast_common.protocol.frames import Kind, Options, Status, encode
+from holdfast_common.protocol.frames import COUNTED_PART, FURTHER_PART, Kind, Options, Status, encode
 from holdfast_common.protocol.levels import COORDINATING_LEVEL
 from holdfast_common.protocol.usage import FAILURES, Failures, GroupUsage
 from holdfast_shard.machine.handlers import acquire
@@ -29,14 +29,14 @@ def test_timeout_counts_as_a_wait_of_its_tenant_and_survives_a_restart(cluster: 
     assert cluster.machine.failure_counts(1) == {"timeouts": 1}
 
 
-def test_idle_claim_that_waits_for_an_offer_is_no_failure(cluster: Cluster, one: Client, two: Client) -> None:
+def test_claim_that_waits_for_an_offer_counts_only_its_timeout(cluster: Cluster, one: Client, two: Client) -> None:
     assert one.op(Kind.CLAIM, "q/", wait=100).status == Status.QUEUED
     two.run([Op(Kind.CLAIM, 1, "q/", ttl=10_000, wait=5000)])
     cluster.pass_time(100)
     assert cluster.machine.usage_of(1)[1] == 1
     two.run([Op(Kind.CANCEL, 2, "q/", token=1)])
     assert cluster.machine.usage_of(1)[1] == 0
-    assert failures(cluster) == ({}, 0, 0)
+    assert failures(cluster) == ({"timeouts": 1}, 1, 100)
 
 
 def test_claim_of_held_names_that_times_out_is_a_timeout(cluster: Cluster, one: Client) -> None:
@@ -107,3 +107,16 @@ def test_restored_replica_continues_with_the_same_failures(cluster: Cluster, one
     cluster.pass_time(600)
     cluster.restart()
     assert failures(cluster) == ({"timeouts": 2, "busy": 1}, 2, 1200)
+
+
+@pytest.mark.parametrize("cursor", ["jobs/a", ""])
+def test_only_the_counted_part_of_a_claim_times_out_also_after_a_restart(
+    cluster: Cluster, one: Client, cursor: str
+) -> None:
+    one.acquire("jobs/a")
+    for part in (COUNTED_PART, FURTHER_PART, FURTHER_PART):
+        one.op(Kind.CLAIM, "jobs/", wait=300, options=Options(cursor=cursor, limit=part))
+    cluster.restart()
+    assert cluster.machine.further_parts_of(1) == 2
+    cluster.pass_time(300)
+    assert failures(cluster) == ({"timeouts": 1}, 1, 300)
