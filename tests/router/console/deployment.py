@@ -103,7 +103,7 @@ def _clock_from(file: Path) -> Iterator[None]:
         yield
 
 
-def _trusting(certificate: x509.Certificate) -> str:
+def trusting(certificate: x509.Certificate) -> str:
     """Return the option with which Chromium accepts this certificate's key, and no other unknown one."""
     key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return f"ignore-certificate-errors-spki-list={base64.b64encode(hashlib.sha256(key).digest()).decode()}"
@@ -123,6 +123,6 @@ def deploy(directory: Path) -> Iterator[Deployment]:
         trust = ssl.create_default_context(cafile=cluster.authority)
         served = Served(cluster, stack.enter_context(httpx.Client(timeout=20, verify=trust)), "")
         served.admin("pool.create", name=POOL, groups=1)
-        browser = stack.enter_context(browsing(served.origin, _trusting(certificate_of(cluster, "router"))))
+        browser = stack.enter_context(browsing(served.origin, trusting(certificate_of(cluster, "router"))))
         wait_until(lambda: served.admin("cluster.show")["settled"], "the new pool", 60, interval_s=0.25)
         yield Deployment(served, browser, trust, second, addresses, clock_file)

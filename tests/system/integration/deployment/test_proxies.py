@@ -50,13 +50,18 @@ pytestmark = pytest.mark.long
 each_proxy = pytest.mark.parametrize("program", [pytest.param(name, marks=needs(name)) for name in EXAMPLES])
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    cluster = CompanyCluster(tmp_path_factory.mktemp("proxies"))
+def issue_for_proxies(cluster):
+    """Write the certificate files that the examples name."""
     cluster.issue("proxy", cluster.cas["servers"], "127.0.0.1")
     chain, key = (Path(cluster.file(name)).read_text() for name in ("proxy", "proxy-key"))
     Path(cluster.file("proxy-with-key")).write_text(chain + key)
     cluster.root.cert_pem.write_to_path(cluster.file("authority"))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    cluster = CompanyCluster(tmp_path_factory.mktemp("proxies"))
+    issue_for_proxies(cluster)
     try:
         cluster.start_node()
         for name, processes in (("a", 1), ("b", 2)):
