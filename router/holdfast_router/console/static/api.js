@@ -12,6 +12,10 @@ export class Problem extends Error {
 const ANSWER_MS = 20_000;
 
 let shownKey = "";
+let behindMs = 0;
+
+/** Return the latest time that it may be now, because the browser's clock may be behind the router's. */
+export const latestNow = () => Date.now() + behindMs;
 
 /** Send all further requests as the API key with this id. The router refuses them once another tab has changed the sign-in. */
 export const actAs = (key) => (shownKey = key);
@@ -29,6 +33,7 @@ export async function ask(method, path, body, more = {}) {
   } catch {
     throw new Problem(0, "The router is not responding. This page will keep retrying.");
   }
+  behindMs = Math.max(Date.parse(answer.headers.get("Date")) + 1000 - Date.now() || 0, 0); // The header has whole seconds.
   const told = await answer.json().catch(() => null);
   if (!answer.ok) throw new Problem(answer.status, told?.detail ?? `the router responded with status ${answer.status}`, told?.definite);
   if (!told) throw new Problem(0, "The router's response is incomplete.");

@@ -1,5 +1,6 @@
 // The time range of a page. The URL has either `range`, which ends now, or the times `since` and `until`.
 
+import { latestNow } from "./api.js";
 import { periodText } from "./axes.js";
 import { field, h } from "./dom.js";
 
@@ -25,20 +26,27 @@ export function between(since_ms, until_ms) {
  *   id                  its name in RANGES, if it ends now
  *   name, within        its name, as in "last hour", and as in "in the last hour"
  *   params              the URL parameters that give another page the same range
- *   bounds              the fields of a request for it */
+ *   bounds              the fields of a request for it
+ *   problem             the reason why the URL's times were not used, if there is one */
 export function rangeOf({ params }, usual = "5m") {
   const [since, until] = [params.since, params.until].map((text) => Math.max(Date.parse(text), 1));
-  if (since || until) {
+  let problem = ((params.since && !since) || (params.until && !until)) && "The times of a range must be written as in 2026-01-31T14:00Z.";
+  if (!problem && (since || until)) {
     const until_ms = until || Date.now();
     const since_ms = since || Math.max(until_ms - DAY, 1);
+    problem = problemOf(since_ms, until_ms);
     const name = periodText(since_ms, until_ms);
-    return { since_ms, until_ms, name, within: "in this period", params: between(since, until), bounds: { since_ms, until_ms } };
+    if (!problem) return { since_ms, until_ms, name, within: "in this period", params: between(since, until), bounds: { since_ms, until_ms } };
   }
   const id = Object.hasOwn(RANGES, params.range) ? params.range : usual;
   const [name, length] = RANGES[id];
   const since_ms = Date.now() - length;
-  return { id, since_ms, until_ms: Date.now(), name: `last ${name}`, within: `in the last ${name}`, params: { range: id }, bounds: { since_ms } };
+  return { id, since_ms, until_ms: Date.now(), name: `last ${name}`, within: `in the last ${name}`, params: { range: id }, bounds: { since_ms }, problem };
 }
+
+/** Return what is wrong with a range, or an empty string. */
+const problemOf = (since_ms, until_ms) =>
+  since_ms > latestNow() ? "The start must not be in the future." : since_ms < until_ms ? "" : "The end must be after the start.";
 
 /** Return the fields with which /console/activity returns the chart of the page's range. */
 export function chartRange(scope) {
@@ -58,6 +66,7 @@ export function rangeChoice(scope, range) {
     h("ul", { class: "ranges", "aria-label": "Move the time range" }, moves(range).map((move) => link(...move))),
     h("details", {}, h("summary", {}, range.id ? "Other range" : range.name), rangeForm(scope, range)),
     h("small", {}, `Times are in ${zoneName}`),
+    range.problem && h("p", { class: "problem", role: "alert" }, `${range.problem} This page shows the ${range.name} instead.`),
   );
 }
 
@@ -81,7 +90,7 @@ function rangeForm(scope, { id, since_ms, until_ms }) {
     event.preventDefault();
     const { since, until } = event.target.elements;
     const [from, end] = [since, until].map(({ value }) => Date.parse(value));
-    until.setCustomValidity(from < end ? "" : "The end must be after the start.");
+    until.setCustomValidity(problemOf(from, end));
     if (event.target.reportValidity()) location.hash = scope.here(between(from, end));
   };
   const fields = [field("From", input("since", since_ms)), field("Until", input("until", until_ms))];

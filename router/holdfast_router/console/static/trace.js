@@ -29,7 +29,9 @@ export const trace = {
   view(scope, found) {
     const missing = partial(found.coverage, "The traces");
     if (!found.traces.length) {
-      return [search(scope), missing, h("p", { class: "empty" }, "There is no trace with this id."), hint(found.note)];
+      const byName = h("a", { href: scope.to("traces") }, "search for the lock's name");
+      const advice = ["A slow or failed acquire that was not sampled has a trace under another id, so ", byName, "."];
+      return [search(scope), missing, h("p", { class: "empty" }, "There is no trace with this id. ", advice), hint(found.note)];
     }
     return [
       missing,

@@ -1,6 +1,6 @@
 // The Traces page, and the lists of traces that other pages share with it.
 
-import { ask, query } from "./api.js";
+import { Problem, ask, query } from "./api.js";
 import { absolute, bar, elapsed, field, h, hint, options, own, table } from "./dom.js";
 import { partial } from "./outcomes.js";
 import { rangeChoice, rangeOf } from "./range.js";
@@ -12,6 +12,8 @@ const ONLY = [["", "all requests"], ["waited", "waited or timed out"], ["failed"
 const NEWEST = { by: "at_ms", descending: true };
 const ORDERS = { at_ms: ["oldest", "newest"], took_ms: ["shortest", "longest"] };
 const NONE = "No trace matches.";
+
+const isBound = (text) => Number(text) >= 0 && Number(text) < Infinity;
 
 /** The last trace list loaded for each sign-in. It keeps the list's links working when a full history has already evicted a
  * trace. */
@@ -41,13 +43,13 @@ export function search(scope) {
   const { id = "", lock, only = "", sort } = scope.params;
   const urlOf = ({ id, ...filters }) => (id.trim() ? scope.to("trace", { id: id.trim() }) : scope.to("traces", { ...filters, sort }));
   const input = (name, properties) => h("input", { name, value: scope.params[name], ...properties });
-  const took = { type: "number", min: 0, step: "any" };
+  const took = (name) => input(name, { type: "number", min: 0, step: "any", ...(!isBound(scope.params[name]) && { value: "" }) });
   return searchForm(scope, [
     field("Trace id, traceparent or X-Request-Id", h("input", { type: "search", name: "id", value: id, maxlength: 256, "aria-keyshortcuts": "/" })),
     // The page of a lock links to the traces of exactly its name.
     lock ? field("Or exact lock name", input("lock")) : field("Or name prefix", input("prefix")),
     field("Show", h("select", { name: "only" }, options(only, ONLY))),
-    h("div", { class: "filters" }, field("Took at least, ms", input("min_ms", took)), field("At most, ms", input("max_ms", took))),
+    h("div", { class: "filters" }, field("Took at least, ms", took("min_ms")), field("At most, ms", took("max_ms"))),
     h("button", {}, "Search"),
     h("button", { type: "button", onclick: scope.reload }, "Refresh"),
   ], urlOf);
@@ -91,6 +93,12 @@ export function traceLinks(scope, all) {
   return all.length ? h("ul", { class: "lines" }, all.map(line)) : h("p", { class: "empty" }, NONE);
 }
 
+/** Return a bound of the duration from the URL, which a user may have edited. */
+function boundOf(text, name) {
+  if (text && !isBound(text)) throw new Problem(400, `"${name}" must be 0 or more milliseconds, got "${text}".`);
+  return text ? Number(text) : undefined;
+}
+
 export const traces = {
   id: "traces",
   title: "Traces",
@@ -99,7 +107,10 @@ export const traces = {
   every: Infinity,
   isPending: (found) => !found.traces.length,
   load(scope) {
-    const { lock, prefix, only, min_ms, max_ms } = scope.params;
+    const { lock, prefix, only = "" } = scope.params;
+    const [min_ms, max_ms] = [boundOf(scope.params.min_ms, "Took at least"), boundOf(scope.params.max_ms, "At most")];
+    if (min_ms > max_ms) throw new Problem(400, `"At most" must be ${min_ms} ms or more, got ${max_ms} ms.`);
+    if (!ONLY.some(([value]) => value === only)) throw new Problem(400, `"Show" must be one of its choices, got "${only}".`);
     const { by, descending } = orderOf(scope, Object.keys(ORDERS), NEWEST);
     return loadTraces(scope, rangeOf(scope, "24h"), { lock, prefix, only, min_ms, max_ms, order: ORDERS[by][Number(descending)] });
   },
