@@ -214,7 +214,8 @@ async def complete(monkeypatch):
         if isinstance(result, Status):
             result = encode(Answers(bytes([result]), [0], [0], {}))
         before = len(archive.traces)
-        outliers.on_batch(1, PendingBatch(None, 1, Msg.OPS, body, 0.0, tenant=tenant, arrived=100 - took_s), result, "")
+        batch = PendingBatch(None, 1, Msg.OPS, body, 0.0, tenant=tenant, arrived=100 - took_s)
+        outliers.on_batch(1, batch, result, "sdk")
         await loop_turns().wait(tenant, 1, Lane.BULK)
         assert exported == [trace.root for trace in archive.traces]
         return archive.traces[before:]

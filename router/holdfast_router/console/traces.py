@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
@@ -43,7 +43,7 @@ from ..history.scope import Scope, scope_of, tenant_id_of
 from ..meta.directory import Directory
 from ..operations.requests import BaseRequest, Prefix
 from ..traces.outliers import BATCH_SPAN, TRACES_PER_SECOND
-from ..traces.trace import is_rejected
+from ..traces.trace import OPERATION_ID, is_rejected
 from ..traces.tracer import Tracer
 from ..turns import Lane, loop_turns
 from .routers import SHOWN_IDENTITY_CHARS, Coverage
@@ -138,8 +138,9 @@ class ClusterTraces:
             f"An acquire leaves a trace if it takes {SLOW_MS} ms or more, times out, or is rejected by its lock's "
             "group, as at a quota. So does a request whose trace context is sampled"
             f"{f', and so do up to {100 * ratio:g} % of the others' if ratio else ''}. An acquire that the client or "
-            "the router refuses first, for example as invalid or forbidden, may leave none. Each attempt has its own "
-            "trace, so an acquire that was retried took longer than its traces show. A router traces about "
+            "the router refuses first, for example as invalid or forbidden, may leave none. An acquire that was "
+            "retried may have taken longer than its trace shows, and each attempt of an SDK at a quota has its own. "
+            "A router traces about "
             f"{TRACES_PER_SECOND} rejections of a tenant per second. Every 10 s, each server keeps up to "
             f"{HISTORY_TRACES_MAX} slow or failed traces of a tenant, and as many others. A trace appears up to 20 s "
             "after its end, and is kept for up to two weeks."
@@ -172,7 +173,7 @@ class ClusterTraces:
         pages_max: int = PAGES_MAX,
     ) -> bool:
         """Add the traces that may match to ``found``. Return False if that ended at the limit on pages."""
-        matches = 0
+        matches: set[tuple[str, str]] = set()
         for _ in range(pages_max):
             page = await self._recorders.query(request, RecordPage)
             for each in page.records:
@@ -181,8 +182,9 @@ class ClusterTraces:
                 trace = FoundTrace(tenant_id_of(self._directory, each), each.record.key, stored)
                 if trace.tenant and _matches(trace, query, prefix):
                     found[each.position] = trace
-                    matches += _is_in_bounds(query, *_start_and_duration(stored)) and stored.root.name != BATCH_SPAN
-                if matches > TRACES_SHOWN_MAX and query.order in ("newest", "oldest"):
+                    if _is_in_bounds(query, *_start_and_duration(stored)):
+                        matches.add(next(iter(_operations_of(trace)), trace[:2]))
+                if len(matches) > TRACES_SHOWN_MAX and query.order in ("newest", "oldest"):
                     return True
             if not page.has_more:
                 return True
@@ -222,22 +224,69 @@ def select(
     return views, len(matches) > len(views)
 
 
+def _operations_of(trace: FoundTrace) -> list[tuple[str, str]]:
+    """Return the tenant and id of each acquire in a trace. Older releases have stored no such id in a ``batch``."""
+    stored = trace.stored
+    ids = [trace.trace_id] if stored.root.name == BATCH_SPAN else _values_of(stored.spans, OPERATION_ID)
+    return [(trace.tenant, each) for each in ids]
+
+
 def _join(traces: list[FoundTrace]) -> list[FoundTrace]:
-    """Put each slow batch that a router has traced into the leader's trace of the wait that followed."""
-    batches = {trace[:2]: trace for trace in traces if trace.stored.root.name == BATCH_SPAN}
+    """Return one trace for each request. Routers store each attempt of an acquire, and the leader stores its wait."""
+    waits = [trace for trace in traces if not trace.stored.router_identity]
+    noted = {wait[:2]: span.attributes for wait in waits for span in wait.stored.after}
+    attempts: dict[tuple[str, str], list[FoundTrace]] = {}
+    covered: set[tuple[str, str]] = set()
     joined = []
-    for trace in traces:
-        if not trace.stored.router_identity and trace[:2] in batches:
-            joined.append(trace._replace(stored=_with_batch(trace.stored, batches.pop(trace[:2]).stored)))
-        elif trace.stored.root.name != BATCH_SPAN:
+    for trace in (_with_holders(each, noted) for each in traces if each.stored.router_identity):
+        operations = _operations_of(trace)
+        if operations and trace.stored.front in ("", "sdk"):
+            attempts.setdefault(operations[0], []).append(trace)
+        else:  # The trace of an HTTP, gRPC or Redis request has its attempts and waits as steps.
             joined.append(trace)
-    return [*joined, *batches.values()]
+            covered.update(operations)
+    joined += [_merge([wait, *attempts.pop(wait[:2], ())]) for wait in waits if wait[:2] not in covered]
+    return joined + [_merge(parts) for operation, parts in attempts.items() if operation not in covered]
 
 
-def _with_batch(wait: StoredTrace, batch: StoredTrace) -> StoredTrace:
-    spans = [replace(batch.root, parent_id=wait.root.span_id), *wait.after]
-    start_ns, end_ns = min(span.start_ns for span in spans), max(span.end_ns for span in spans)
-    return replace(batch, root=replace(wait.root, start_ns=start_ns, end_ns=end_ns), after=spans)
+def _with_holders(trace: FoundTrace, noted: Mapping[tuple[str, str], Attributes]) -> FoundTrace:
+    """Add what only the leader knows to the waits in a router's trace, in case the router has not adopted them."""
+    stored = trace.stored
+    if not stored.contended:
+        return trace
+    by_parent = {
+        span.span_id: noted.get((trace.tenant, str(span.attributes.get(OPERATION_ID)))) for span in stored.spans
+    }
+    after = [
+        replace(span, attributes=(by_parent.get(span.parent_id) or {}) | span.attributes)
+        if span.name == "lock queue"
+        else span
+        for span in stored.after
+    ]
+    return trace._replace(stored=replace(stored, after=after))
+
+
+def _merge(parts: list[FoundTrace]) -> FoundTrace:
+    """Return the part that knows most about the end of an acquire, with the routers' other parts as its steps."""
+
+    def rank(part: FoundTrace) -> tuple[bool, bool, bool, int]:
+        stored = part.stored
+        has_ended = stored.root.attributes.get("holdfast.outcome") not in ("queued", "unknown")
+        return stored.contended, has_ended, bool(stored.router_identity), stored.root.end_ns
+
+    *others, last = sorted(parts, key=rank)
+    earlier = [part.stored for part in others if part.stored.router_identity]
+    if not earlier:
+        return last
+    root = last.stored.root
+    steps = [span for each in earlier for span in (replace(each.root, parent_id=root.span_id), *each.after)]
+    root = replace(
+        root, start_ns=min(span.start_ns for span in (root, *steps)), end_ns=max(span.end_ns for span in (root, *steps))
+    )
+    source = last.stored if last.stored.router_identity else earlier[-1]
+    return last._replace(
+        stored=replace(source, root=root, after=steps + last.stored.after, contended=last.stored.contended)
+    )
 
 
 def _start_and_duration(trace: StoredTrace) -> tuple[float, float]:

@@ -12,10 +12,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from holdfast_common.protocol.errors import Overloaded
+from holdfast_common.protocol.errors import Code, Overloaded
 from holdfast_common.protocol.frames import (
     DECODE_ERRORS,
-    Kind,
     OperationBatch,
     StampedRaw,
     Status,
@@ -26,6 +25,7 @@ from holdfast_common.protocol.limits import NAME_BYTES_MAX, SLOW_MS
 from holdfast_common.protocol.messages import Msg, Refusal
 from holdfast_common.protocol.records import LOCK_NAME, derive_span_id, derive_trace_id
 from holdfast_common.protocol.tracing import TRACED_PER_BATCH_MAX
+from holdfast_common.protocol.usage import LIMIT_BY_STATUS, SHARE_REFUSALS
 from holdfast_common.servers.history import trace_reserve
 from holdfast_common.servers.telemetry import TraceBudget
 from holdfast_common.servers.telemetry.tracing import Attributes, Span
@@ -33,8 +33,8 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 from ..dispatch.decoders import decode_tokens
 from ..dispatch.records import PendingBatch
 from ..turns import BYTES_PER_COST, REQUEST_COST, Lane, loop_turns
-from .trace import Archive, Trace
-from .tracer import BatchTrace, outcome_of
+from .trace import OPERATION_ID, Archive, Trace
+from .tracer import ACQUIRES, BatchTrace, outcome_of
 
 SLOW_S: Final = SLOW_MS / 1000
 TRACES_PER_SECOND: Final = 2
@@ -46,7 +46,7 @@ _FAILURES: Final = bytes(status for status in Status if status >= Status.ALREADY
 """The rejections that a client does not simply resend."""
 find_failure: Final = re.compile(b"[%s]" % re.escape(_FAILURES)).search
 """Searches encoded responses for a byte that may be the status of a failure, which includes exhausted quotas."""
-_ACQUIRES: Final = {int(kind): kind.name.lower() for kind in (Kind.ACQUIRE, Kind.CLAIM, Kind.CREATE)}
+_OUT_OF_SHARE: Final = frozenset(status for status, quota in LIMIT_BY_STATUS.items() if quota in SHARE_REFUSALS)
 _decode_stamped: Final = decoder(StampedRaw)
 
 
@@ -93,7 +93,10 @@ class Outliers:
         except DECODE_ERRORS:
             return
         statuses = decode_tokens(result).statuses if isinstance(result, bytes) else b""
-        for count, position in enumerate(_choose(batch, decoded, statuses, is_slow=took_s >= SLOW_S)):
+        chosen = _choose(batch, decoded, statuses, is_slow=took_s >= SLOW_S)
+        if not front:  # The router's own clients repeat these, and ``on_rejected`` gets the last rejection.
+            chosen = [at for at in chosen if _OUT_OF_SHARE.isdisjoint(statuses[at : at + 1])]
+        for count, position in enumerate(chosen):
             if count and not self._take_budget(batch.tenant, took_s):
                 return
             outcome, error = outcome_of(result, statuses, position)
@@ -101,19 +104,22 @@ class Outliers:
                 "holdfast.group": group, "holdfast.batch.operations": batch.operations,
                 "holdfast.batch.sends": batch.sends,
             }  # fmt: skip
-            name = BATCH_SPAN if outcome == "queued" else f"router {_ACQUIRES[decoded.kinds[position]]}"
+            name = BATCH_SPAN if outcome == "queued" else f"router {ACQUIRES[decoded.kinds[position]]}"
             trace_id = derive_trace_id(batch.tenant, group, decoded.client, decoded.seqs[position])
-            span = _span(trace_id, name, took_s, end_ms, attributes)
+            span = _span(trace_id, name, took_s, end_ms, attributes | {OPERATION_ID: trace_id})
             self._finish(Trace(batch.tenant, front, span, [span]), decoded.names[position], outcome, error)
 
     def on_rejected(self, tenant: int, lock: str, refusal: Refusal, took_s: float) -> None:
-        """Trace an acquire over HTTP or gRPC that the router has throttled, or had no room or no leader for."""
+        """Trace an HTTP, gRPC or Redis acquire that has failed after the router's last attempt."""
         if self._take_budget(tenant, took_s):
             self._rejections += 1
             end_ms = self._archive.now_ms()
             # No batch identifies the acquire, and no client has this number.
             span = _span(derive_trace_id(tenant, -1, end_ms, self._rejections), "router acquire", took_s, end_ms, {})
-            self._finish(Trace(tenant, "", span, [span]), lock, *outcome_of(refusal, b"", 0))
+            outcome, error = outcome_of(refusal, b"", 0)
+            if refusal.quota and refusal.code != Code.THROTTLED:
+                outcome = f"quota_{refusal.quota}"
+            self._finish(Trace(tenant, "", span, [span]), lock, outcome, error)
 
     def _finish(self, trace: Trace, lock: str, outcome: str, error: str) -> None:
         span = trace.root
@@ -140,7 +146,7 @@ def _choose(batch: PendingBatch, decoded: OperationBatch, statuses: bytes, *, is
     """Return the positions of the acquires to trace, starting with the failed ones and omitting sampled ones."""
     sampled = {each.position for each in batch.trace.operations} if isinstance(batch.trace, BatchTrace) else set()
     kinds = decoded.kinds[: min(batch.operations, len(decoded.names), len(decoded.seqs))]
-    acquires = [position for position, kind in enumerate(kinds) if kind in _ACQUIRES and position not in sampled]
+    acquires = [position for position, kind in enumerate(kinds) if kind in ACQUIRES and position not in sampled]
     failed = [position for position in acquires if position >= len(statuses) or statuses[position] in _FAILURES]
     return list(dict.fromkeys(failed + acquires if is_slow else failed))[:TRACED_PER_BATCH_MAX]
 

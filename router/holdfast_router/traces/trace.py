@@ -12,7 +12,12 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 Ticket = tuple[int, int, int]
 """The group, client number and sequence number of an acquire."""
 
-_SUCCESSES: Final = frozenset({"OK", "200", "201", "204"})
+OPERATION_ID: Final = "holdfast.operation.id"
+"""The span attribute that all attempts of an acquire share. It is the id of the leader's trace of the wait."""
+
+_SERVED: Final = frozenset(
+    {"OK", "200", "201", "204", "ok", "granted", "busy", "not_held", "unchanged", "queued", "timed_out", "cancelled"}
+)
 _CLIENT_ERRORS: Final = frozenset({"400", "403", "429", "INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"})
 """The rejections over HTTP and gRPC that, by OpenTelemetry's conventions, are not errors of a server's span."""
 
@@ -20,9 +25,9 @@ _CLIENT_ERRORS: Final = frozenset({"400", "403", "429", "INVALID_ARGUMENT", "PER
 def is_rejected(outcome: object, errors: Iterable[str]) -> bool:
     """Return whether a request was rejected, given the outcome of its root span and the errors of all spans.
 
-    A request that has succeeded may have spans with errors, for the attempts that the router has repeated.
+    A request that was served may have spans with errors, for the attempts that were repeated.
     """
-    return outcome in _CLIENT_ERRORS or (outcome not in _SUCCESSES and any(errors))
+    return outcome in _CLIENT_ERRORS or (outcome not in _SERVED and any(errors))
 
 
 class Trace(msgspec.Struct, eq=False):

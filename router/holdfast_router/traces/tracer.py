@@ -31,6 +31,7 @@ from holdfast_common.protocol.frames import (
 )
 from holdfast_common.protocol.limits import NAME_BYTES_MAX, SLOW_MS, TRACES_PER_SECOND
 from holdfast_common.protocol.messages import Msg, Refusal
+from holdfast_common.protocol.records import LOCK_NAME, derive_trace_id
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.protocol.tracing import (
     HOP_CHARS_MAX,
@@ -51,7 +52,7 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 
 from ..dispatch.decoders import decode_kinds, decode_tokens
 from ..dispatch.records import PendingBatch
-from .trace import Archive, Ticket, Trace
+from .trace import OPERATION_ID, Archive, Ticket, Trace
 
 WAITING_PER_TENANT_MAX: Final = 256
 WAITING_MAX: Final = 8_192
@@ -75,11 +76,12 @@ _SAMPLED_KINDS: Final = bytes(
 The other kinds are omitted because SDKs send them in the background.
 """
 _KINDS: Final = {int(kind): kind.name.lower() for kind in Kind}
+ACQUIRES: Final = {int(kind): kind.name.lower() for kind in (Kind.ACQUIRE, Kind.CLAIM, Kind.CREATE)}
 _STATUSES: Final = {int(status): status.name.lower() for status in Status}
 _CODES: Final = {int(code): code.name.lower() for code in Code}
 
-TRACEPARENT: Final[ContextVar[str]] = ContextVar("traceparent", default="")
-"""The traceparent of the HTTP or gRPC request that the current task serves. It is the parent of the task's
+REQUEST_SPAN: Final[ContextVar[Span | None]] = ContextVar("request_span", default=None)
+"""The span of the sampled HTTP, gRPC or Redis request that the current task serves. It is the parent of the task's
 operations."""
 
 log = logging.getLogger("holdfast.router")
@@ -203,15 +205,23 @@ class Tracer:
         else:
             return None
         self._requests[trace.root.span_id] = trace, 0
-        TRACEPARENT.set(format_traceparent(trace.root.trace_id, trace.root.span_id))
+        REQUEST_SPAN.set(trace.root)
         return trace
 
     def end_request(self, trace: Trace, status: str, *, failed: bool) -> None:
-        TRACEPARENT.set("")
-        del self._requests[trace.root.span_id]
+        REQUEST_SPAN.set(None)
+        root, now_ns = trace.root, time_ns()
+        _, operations = self._requests.pop(root.span_id)
+        steps = [span.end_ns or now_ns for span in trace.spans if span.parent_id == root.span_id]
+        covered_ns = max(steps, default=root.start_ns)
+        # The attempts during an outage soon exceed the limit on steps, or cannot even be sent.
+        if (failed or operations > len(steps)) and now_ns - covered_ns >= SLOW_MS * 10**6:
+            trace.spans.append(rest := _child_span(root, "untraced attempts", covered_ns, now_ns))
+            if self._export is not None:
+                self._export([rest])
         if trace.request_id:
             trace.root.attributes["holdfast.request.id"] = trace.request_id
-        self._end_span(trace, trace.root, status, status if failed else "", time_ns())
+        self._end_span(trace, root, status, status if failed else "", now_ns)
 
     # Batches.
 
@@ -238,10 +248,12 @@ class Tracer:
             operation.ticket = group, decoded.client, decoded.seqs[index]
             span.name = f"router {kind}"
             span.attributes["holdfast.group"] = group
+            if decoded.kinds[index] in ACQUIRES:
+                span.attributes[OPERATION_ID] = derive_trace_id(batch.tenant, *operation.ticket)
             if not own:
                 span.attributes |= {"rpc.system.name": "holdfast", "rpc.method": kind}
             if name:
-                span.attributes["holdfast.lock.name"] = name
+                span.attributes[LOCK_NAME] = name
         return BatchTrace(group, operations) if operations else None
 
     def _sample_operation(self, batch: PendingBatch) -> list[_Operation]:
@@ -273,8 +285,8 @@ class Tracer:
                 operations.append(_Operation(traced.position, trace, trace.root))
             elif parent[1] in self._requests:
                 trace, count = self._requests[parent[1]]
+                self._requests[parent[1]] = trace, count + 1
                 if not count or (count < TRACED_PER_BATCH_MAX and self._take_budget(self._caller_budget, tenant)):
-                    self._requests[parent[1]] = trace, count + 1
                     trace.spans.append(_child_span(trace.root, "", time_ns(), 0))
                     operations.append(_Operation(traced.position, trace, trace.spans[-1]))
         return operations
@@ -391,6 +403,15 @@ class Tracer:
             self._sweeper.cancel()
         for task in self._adoptions:
             task.cancel()
+
+
+def describe_request(*, lock: str = "", outcome: str = "") -> None:
+    """Record the lock of the current task's request, or an outcome that its status hides, if it is sampled."""
+    if (span := REQUEST_SPAN.get()) is not None:
+        if lock:
+            span.attributes[LOCK_NAME] = lock[:NAME_BYTES_MAX]
+        if outcome:
+            span.attributes["holdfast.outcome"] = outcome
 
 
 def outcome_of(result: bytes | Refusal | None, statuses: bytes, position: int) -> tuple[str, str]:

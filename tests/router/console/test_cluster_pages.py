@@ -296,8 +296,7 @@ def test_overview_leads_with_what_is_wrong_and_links_to_it(served: Served, brows
 
 def test_traces_are_searched_by_duration_and_time(served: Served, browser: Browser, visitor: Visitor) -> None:
     def outcomes() -> list[str]:
-        # The leader's own trace of the wait remains if the leader has reported it before the router could adopt it.
-        return [outcome for outcome in column(browser, "Recent traces", "Outcome") if outcome != "timed out"]
+        return column(browser, "Recent traces", "Outcome")
 
     def search(**fields: str) -> list[str]:
         browser.open("traces?lock=timed")

@@ -79,7 +79,9 @@ def test_caller_span_ids_cannot_create_a_cycle() -> None:
 def test_slow_batch_joins_the_leaders_trace_of_the_wait() -> None:
     ms = 10**6
     wait = trace_of("", 200 * ms, 1200 * ms, after=[StoredSpan(4, 2, "lock queue", 200 * ms, 1200 * ms, {})])
-    batch = trace_of(root=StoredSpan(5, 0, "batch", 0, 300 * ms, {}), router_identity="router")
+    batch = trace_of(
+        root=StoredSpan(5, 0, "batch", 0, 300 * ms, {"holdfast.outcome": "queued"}), router_identity="router"
+    )
     (view,), _ = select([batch, wait], TraceQuery(), "")
     assert [(span.name, span.parent, span.start_ms, span.took_ms) for span in view.spans] == [
         ("router acquire", None, 0, 1200), ("batch", 0, 0, 300), ("lock queue", 0, 200, 1000),
