@@ -181,3 +181,11 @@ def test_tenants_are_paged_and_sorted_beyond_the_first_page(cluster: CompanyClus
     browser.press("Locks held", "thead")
     browser.until(lambda: shown()[0] == last)
     assert column(browser, "Tenants", "Locks held")[0] == "5"
+
+    browser.open("tenants?text=many-")
+    many = [each for each in ids if each.startswith("many-")]
+    browser.until(lambda: shown() == many[:100])
+    browser.press("Next")
+    browser.until(lambda: shown() == many[100:])
+    browser.one("[name=text]").send_keys("119", Keys.ENTER)
+    browser.until(lambda: shown() == [last])
