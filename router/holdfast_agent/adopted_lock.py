@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast.core.batch import UNAWAITED
 from holdfast.core.call import Call, CleanupCall, LeaseAnswer, LeaseCall, LocatingCleanup, NullWaiter
-from holdfast.core.expiry import NOT_RENEWED, expiry_text
+from holdfast.core.expiry import NOT_RENEWED, expiry_text, refused_text
 from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
@@ -134,6 +134,8 @@ class AdoptedLock(HeldLock):
     @property
     def _expiry_text(self) -> str:
         core, due_ms = self.upstream.core, self._renewal_ms
+        if self.renews and core.login_error is not None:
+            return refused_text(core.login_error)
         if not self.renews or self.in_doubt or self.upstream.refusal is not None:
             return NOT_RENEWED
         return expiry_text(core.actor, due_ms, self._until_ms, core.latest_stall(core.clock()), due_ms)

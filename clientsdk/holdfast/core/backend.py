@@ -119,6 +119,10 @@ class BackendHold(Protocol):
         """The explanation that came with the loss."""
 
     @property
+    def refusal_text(self) -> str:
+        """The explanation that an expiry will have because the service rejects the API key, or an empty string."""
+
+    @property
     def until_ms(self) -> float:
         """The time until which the lock is certainly held, or 0 if it is not held."""
 

@@ -18,7 +18,7 @@ from holdfast_common.protocol.recipes import RunOutcome
 from .batch import Batch
 from .client import ClientCore
 from .duration import DurationLimit
-from .expiry import NOT_RENEWED
+from .expiry import NOT_RENEWED, refused_text
 from .late_loss import PREEMPTION_REASONS, LossQuery
 from .lease import CLIENT_CLOSED, MOVED_RETRY_MS, NO_REASON, RELEASE, GroupClient, Lease
 from .lines import LineHold
@@ -231,6 +231,10 @@ class BaseHold(LineHold):
     def in_doubt(self) -> bool:
         """Whether the machine and its clock may have been paused since the lease was last renewed."""
         return self.core.has_clock_jumped or ((lease := self.lease) is not None and lease.in_doubt)
+
+    @property
+    def refusal_text(self) -> str:
+        return refused_text(self.core.login_error)
 
     def lose(self, reason: Reason, text: str = "") -> None:
         """Move from HELD to LOST and notify the listener. Do nothing in any other state."""

@@ -16,6 +16,11 @@ def stalled_text(actor: str) -> str:
     return f"{NOT_RENEWED}, because {actor} was paused or its event loop was blocked"
 
 
+def refused_text(login_error: Exception | None) -> str:
+    """Return the explanation for a client whose API key the service rejects, or an empty string without an error."""
+    return "" if login_error is None else f"{NOT_RENEWED}, because the service refuses this client: {login_error}"
+
+
 def expiry_text(actor: str, due_ms: float, until_ms: float, stall: tuple[float, float], asked_ms: float) -> str:
     """Explain why a lease that was due for renewal at ``due_ms`` has expired at ``until_ms``.
 

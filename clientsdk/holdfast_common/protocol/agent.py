@@ -210,6 +210,7 @@ class Claimed(Struct, array_like=True, gc=False):
     reason: int = 0
     """The :class:`holdfast_common.protocol.frames.Reason` for which the hold was lost."""
     text: str = ""
+    """The explanation of the loss. A hold that has time left has one if the service refuses to renew it."""
 
 
 class LockRefusal(Refusal, array_like=True):
