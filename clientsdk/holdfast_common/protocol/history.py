@@ -42,6 +42,8 @@ SURCHARGED, UNCHARGED = "surcharged", "uncharged"
 0.8.0 stored have neither, so their operations count as one each in any sum of points."""
 REFUSED, LOST, DROPPED = "refused.", "lost.", "dropped."
 """The prefixes of the counts by cause, by ``Reason`` and by :class:`RecordKind`, each in lower case."""
+THROTTLED: Final = "throttled."
+"""The prefix of the attempts that the quotas ``rate`` and ``in_flight`` have rejected, retried or not."""
 REQUEST, WAIT, HOLD = "request", "wait", "hold"
 
 Use = tuple[Count, Count, Count, Count]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
 
@@ -14,7 +15,7 @@ from holdfast_common.protocol.history import FindRates, Owner, Series
 
 from ..history.recorders import Recorders
 from ..history.scope import Scope
-from ..history.stats import StatsReader, contended_of, gaps_of
+from ..history.stats import StatsReader, contended_of, gaps_of, with_prefix
 from ..status import Amounts
 
 RangeName = Literal["5m", "1h", "24h", "7d"]
@@ -68,6 +69,8 @@ class Chart(Struct, frozen=True):
     """The reason why the history could not be read, or an empty string."""
     peak_rate: float | None
     """The highest use of the quota ``rate`` in one round, or None if it is unknown."""
+    delays: dict[str, int]
+    """The number of times that an operation had to wait and try again, by quota."""
 
 
 class Rates(NamedTuple):
@@ -160,7 +163,17 @@ def _chart(
         gaps=gaps,
         note=note,
         peak_rate=max(series.peak_rate or 0, highest_mean),
+        delays=_delays(series),
     )
+
+
+def _delays(series: Series) -> dict[str, int]:
+    """Count the throttled attempts, except for the last attempt of each refused call."""
+    delays: Counter[str] = Counter()
+    for step in series.steps:
+        counts = step.point.counts
+        delays += Counter(with_prefix(counts, history.THROTTLED)) - Counter(with_prefix(counts, history.REFUSED))
+    return dict(delays)
 
 
 def _counts(point: StatsPoint) -> dict[str, int]:

@@ -11,11 +11,18 @@ from holdfast_common.protocol.usage import ROUTER_FAILURE_CAUSES, SHARE_REFUSALS
 from holdfast_common.servers.history import Outbox
 from holdfast_common.servers.telemetry.histogram import BOUNDS_S, Durations
 
+from ..admission.decision import IN_FLIGHT, RATE
 from ..admission.limiter import RateLimiter
 from ..admission.meters import Meters
 
 _CAUSES: Final = (*ROUTER_FAILURE_CAUSES, *SHARE_REFUSALS)
-_NAMES: Final = (history.ADMITTED, history.SURCHARGED, *(history.REFUSED + cause for cause in _CAUSES))
+_THROTTLES: Final = (RATE, IN_FLIGHT)
+_NAMES: Final = (
+    history.ADMITTED,
+    history.SURCHARGED,
+    *(history.REFUSED + cause for cause in _CAUSES),
+    *(history.THROTTLED + quota for quota in _THROTTLES),
+)
 _ZEROS: Final = (0,) * (len(_NAMES) + len(BOUNDS_S) + 1)
 
 
@@ -41,7 +48,8 @@ class RouterSource:
         admitted, requests = self._meters.operations(tenant), self._requests.get(tenant)
         buckets = _ZEROS[len(_NAMES) :] if requests is None else requests.counts
         refusals = self._meters.refusals(tenant) | self._meters.share_refusals(tenant)
-        return admitted, self._limiter.charged(tenant) - admitted, *refusals.values(), *buckets
+        throttled = [self._limiter.counts.get(tenant, {}).get(quota, 0) for quota in _THROTTLES]
+        return admitted, self._limiter.charged(tenant) - admitted, *refusals.values(), *throttled, *buckets
 
     def forget(self, tenants: Iterable[int]) -> None:
         for tenant in tenants:

@@ -1,6 +1,6 @@
-// The Quotas page, which shows the usage of each quota and recent refusals.
+// The Quotas page, which shows the usage of each quota, and recent delays and refusals.
 
-import { bar, h, hint, note, number, panel, table } from "./dom.js";
+import { bar, counted, h, hint, note, number, panel, table } from "./dom.js";
 import { rateUse, reasonOf, refusals } from "./outcomes.js";
 import { chartNotice, chartRange, rangeChoice, rangeOf } from "./range.js";
 import { QUOTAS } from "./tenant_forms.js";
@@ -35,6 +35,12 @@ export function renewalWarning(usage) {
   return part > 0.5 && h("p", { class: "note warn", "data-key": "renewals" }, cause, " Hold locks in sessions, or use a longer TTL.");
 }
 
+/** Return a notice for each quota that has delayed calls in the chart's range. A router of 0.12.0 sends no `delays`. */
+const delayWarnings = ({ delays = {} }, range) =>
+  Object.entries(delays).map(([quota, count]) =>
+    h("p", { class: "note warn delays", "data-key": `delays-${quota}` }, h("strong", {}, `The quota “${quota}” has delayed calls ${range.within}.`),
+      ` Operations had to wait and try again ${counted(count, "time")}. A call that then succeeds is not counted as refused.`));
+
 export const quotas = {
   id: "quotas",
   title: "Quotas",
@@ -53,12 +59,14 @@ export const quotas = {
         h("p", { class: "lead" }, `Plan ${tenant.plan}, weight ${tenant.weight}.`, !mayEdit && " Only the cluster's operator can change quotas."),
         mayEdit && tenantActions(scope, tenant),
       ),
-      chart && [rangeChoice(scope, range), chartNotice(chart)],
+      chart && [rangeChoice(scope, range), chartNotice(chart), delayWarnings(chart, range)],
       renewalWarning(usage),
+      scope.me.prefix !== "" && h("p", { class: "note", "data-key": "prefix" },
+        "“Used now” and “Peak” are blank, because they cover all of the tenant's locks and this key has a prefix. Sign in with a key without a prefix to see them."),
       quotaTable(scope.activity, range),
       hint("A due renewal counts as a tenth of an operation. The rate is also charged for lists, notifications and large reads. " +
         "Offers of work, records of jobs' runs and fencing gates count as held locks here. A session counts once, however many groups it uses. " +
-        "Peaks are measured every 10 seconds by default, so a shorter burst shows only in the refusals that it causes."),
+        "Peaks are measured every 10 seconds by default, so a shorter burst shows only in the delays and refusals that it causes."),
       h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];
   },
