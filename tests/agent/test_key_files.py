@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ import pytest
 import holdfast
 import holdfast.admin
 import holdfast.sync
-from holdfast.errors import Forbidden, Unauthenticated
+from holdfast.errors import Forbidden, LockLost, Unauthenticated
 from tests.support.polling import until, wait_until
 from tests.system.integration.running import HOLDFAST
 
@@ -188,6 +189,37 @@ async def test_calls_waits_and_watches_fail_after_revocation_or_suspension(scene
         with pytest.raises(error):
             await caller(caller.client.get, "name")
     await scene.close(busy + idle)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", [r"is suspended \(reason: unpaid bill\)", "API key was revoked"])
+async def test_lost_locks_name_the_suspension_or_revocation(scene, cause):
+    async def loss_of(caller, held):
+        await until(lambda: not held.remaining(), PATIENCE_S)
+        with pytest.raises(LockLost, match=f"the service refuses this client: .*{cause}"):
+            await caller(held.release)
+
+    async def start_command(number, url):
+        command = await asyncio.create_subprocess_exec(
+            HOLDFAST, "lock", f"command{number}", "--ttl", "6", "--", "sh", "-c", "echo; exec sleep 60",
+            cwd=scene.folder, env={**os.environ, "HOLDFAST_URL": url}, stdout=PIPE, stderr=PIPE,
+        )  # fmt: skip
+        await command.stdout.readline()
+        return command
+
+    commands = await asyncio.gather(
+        *map(start_command, "12", (scene.service.url, f"holdfast+unix://{scene.agent.path}"))
+    )
+    callers = await scene.connect(scene.key)
+    holds = [await caller.acquire("held", ttl=6) for caller in callers]
+    if "suspended" in cause:
+        await scene.operator.suspend_tenant(scene.tenant, reason="unpaid bill")
+    else:
+        await scene.operator.revoke_key(scene.key)
+    await asyncio.gather(*map(loss_of, callers, holds))
+    for command in commands:
+        assert re.search(f"was lost while the command ran: .*{cause}", (await command.communicate())[1].decode())
+    await scene.close(callers)
 
 
 @pytest.mark.long

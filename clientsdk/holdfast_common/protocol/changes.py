@@ -54,6 +54,12 @@ class SuspendTenant(Struct, frozen=True, tag="tenant.suspend", forbid_unknown_fi
     tenant: str
 
 
+class SuspendTenantWithReason(SuspendTenant, frozen=True, tag="tenant.suspend:reason"):
+    """A suspension whose reason the tenant sees (level 11)."""
+
+    reason: str
+
+
 class ResumeTenant(Struct, frozen=True, tag="tenant.resume", forbid_unknown_fields=True):
     """Resume a suspended tenant. Returns :class:`TenantInfo`."""
 
@@ -201,7 +207,7 @@ class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     address: str
     when_ms: int
     """The router's Unix time. It dates audit records, tenants and keys, and decides which keys have expired."""
-    action: Action | ExpiryAction | PoolAction | SetClusterWithSplits
+    action: Action | ExpiryAction | PoolAction | SetClusterWithSplits | SuspendTenantWithReason
     expected: int = 0
     """The tenant version that the caller expects, or 0 to skip the check."""
 

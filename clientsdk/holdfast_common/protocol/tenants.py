@@ -154,6 +154,8 @@ class Tenant(Struct, array_like=True, frozen=True):
     change."""
     pool: int = DEFAULT_POOL
     """The number of the pool whose groups have the tenant's locks. It never changes."""
+    suspension_reason: str = ""
+    """The reason that a suspended tenant's errors give (level 11 and later). Earlier reasons are only audited."""
 
 
 class Principal(Struct, frozen=True):

@@ -303,6 +303,27 @@ def test_quotas_survive_a_new_key_another_plan_and_a_concurrent_change(served, b
     assert served.admin("tenant.show", tenant="custom")["quotas"] == free | {"held": 77, "waiters": 44, "sessions": 55}
 
 
+def test_quotas_saved_again_after_a_lost_response_conflict_only_with_another_change(served, browser):
+    served.admin("tenant.create", id="resaved", quotas={"held": 77})
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("quotas?tenant=resaved")
+    browser.press("Edit quotas")
+    field(browser, "held").send_keys(Keys.CONTROL, "a", Keys.NULL, Keys.DELETE)
+    for rate in (10, 20):
+        field(browser, "rate").send_keys(Keys.CONTROL, "a", Keys.NULL, str(rate))
+        with losing_responses(browser, "tenant.set"):
+            confirm(browser)
+            browser.until(lambda rate=rate: served.admin("tenant.show", tenant="resaved")["quotas"]["rate"] == rate)
+            browser.one("dialog fieldset:enabled [role=alert]", "Outcome unknown")
+    served.admin("tenant.set", tenant="resaved", quotas={"waiters": 44})
+    confirm(browser)
+    browser.one("dialog [role=alert]", "changed meanwhile: Waiting acquires is now 44. ")
+    confirm(browser)
+    browser.one("#news.result", "The quotas were saved")
+    saved = served.admin("tenant.show", tenant="resaved")["quotas"]
+    assert [saved[name] for name in ("rate", "burst", "held", "waiters")] == [20, 40, 100_000, 44]
+
+
 def test_dialogs_warn_before_an_administrator_is_locked_out(served, browser):
     browser.sign_in(served.admin("tenant.create", id="alone")["api_key"])
     browser.open("keys")

@@ -66,6 +66,11 @@ export const editQuotas = (scope, { id }) =>
 
 function quotasForm({ plans, amounts }, tenant) {
   const isOwn = (plan) => !plans.includes(plan);
+  const flat = (one) => ({ ...one?.quotas, weight: one?.weight, plan: one?.plan });
+  /** The fields of the last attempt, which may have been saved although its response was lost. */
+  let sent;
+  const wasSent = (name, values) =>
+    sent && String(values[name]) === (sent[name] || String(name === "burst" ? 2 * values.rate : flat(amounts?.[sent.plan])[name]));
   /** Fill in the selected plan's values, except for the tenant's custom ones. A new default leaves typed text alone. */
   const fill = ({ elements }) => {
     const [present, before, after] = [tenant, amounts?.[tenant.plan], amounts?.[elements.plan.value]].map((one) => one && valuesOf(one));
@@ -87,8 +92,8 @@ function quotasForm({ plans, amounts }, tenant) {
       // A tenant's version also changes with its keys, so only a comparison shows whether saving would undo a change.
       const shown = tenant;
       tenant = await admin("tenant.show", { tenant: shown.id });
-      const [before, after] = [shown, tenant].map((one) => ({ ...one.quotas, weight: one.weight, plan: one.plan }));
-      const changed = Object.keys(after).filter((name) => after[name] !== before[name]);
+      const [before, after] = [shown, tenant].map(flat);
+      const changed = Object.keys(after).filter((name) => after[name] !== before[name] && !wasSent(name, after));
       if (changed.length) {
         if (![...form.elements.plan].some(({ value }) => value === tenant.plan)) form.elements.plan.append(...options("", [[tenant.plan, tenant.plan]]));
         if (plan === shown.plan) form.elements.plan.value = tenant.plan;
@@ -96,6 +101,7 @@ function quotasForm({ plans, amounts }, tenant) {
         throw refusal(`These values have changed meanwhile: ${changed.map((name) => `${LABELS[name] ?? "Plan"} is now ${after[name]}`).join(", ")}. ` +
           "The fields that you have not edited are up to date. Check them, and save again.");
       }
+      sent = { plan, ...given };
       return ["tenant.set", { tenant: tenant.id, version: tenant.version, plan: isOwn(plan) ? undefined : plan, ...amountsOf(given) }];
     },
     done: () => "The quotas were saved",
@@ -109,7 +115,7 @@ export const suspendTenant = (scope, { id }) =>
   change(scope, {
     title: `Suspend ${id}?`,
     text: h("p", {}, "All its API keys stop working until you resume it. Its programs cannot renew their leases, so they lose their locks."),
-    fields: [reason(), hint("The tenant's administrators can read the reason after you resume it.")],
+    fields: [reason("the customer"), hint("The customer will see this text in the errors of its programs and when it signs in.")],
     action: "Suspend tenant",
     danger: true,
     request: (given) => ["tenant.suspend", { tenant: id, reason: given.reason }],

@@ -33,6 +33,7 @@ from holdfast_common.protocol.changes import (
     RotateKeyWithExpiry,
     SetTenant,
     SuspendTenant,
+    SuspendTenantWithReason,
 )
 from holdfast_common.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast_common.protocol.frames import decoder
@@ -47,6 +48,7 @@ from holdfast_common.protocol.limits import (
     KEYS_MAX,
     KEYS_PER_TENANT_MAX,
     PLAN_BYTES_MAX,
+    REASON_BYTES_MAX,
     TENANTS_MAX,
 )
 from holdfast_common.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
@@ -175,6 +177,7 @@ class Tenancy:
             CreateTenantInPool: self._create_tenant,
             SetTenant: self._set_tenant,
             SuspendTenant: self._suspend,
+            SuspendTenantWithReason: self._suspend,
             ResumeTenant: self._resume,
             DeleteTenant: self._delete,
             CreateKey: self._create_key,
@@ -388,11 +391,13 @@ class Tenancy:
         assert tenant is not None
         if tenant.number == OPERATOR:
             raise Conflict("the operator cannot be suspended: nobody could undo it")
-        self._update_tenant(tenant, replace(tenant, state=TenantState.SUSPENDED), context)
+        reason = action.reason if isinstance(action, SuspendTenantWithReason) else ""
+        check_label("reason", reason, REASON_BYTES_MAX)
+        self._update_tenant(tenant, replace(tenant, state=TenantState.SUSPENDED, suspension_reason=reason), context)
 
     def _resume(self, action: ResumeTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        self._update_tenant(tenant, replace(tenant, state=TenantState.ACTIVE), context)
+        self._update_tenant(tenant, replace(tenant, state=TenantState.ACTIVE, suspension_reason=""), context)
 
     def _delete(self, action: DeleteTenant, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
@@ -643,9 +648,11 @@ class Tenancy:
 
 
 def stored_tenant(tenant: Tenant) -> tuple[object, ...]:
-    """Return the fields that snapshots and digests contain. In the default pool, they are those of level 5."""
+    """Return the fields that snapshots and digests contain. Those that levels 6 and 11 added are omitted if unused."""
     fields = msgspec.structs.astuple(tenant)
-    return fields[:-1] if tenant.pool == DEFAULT_POOL else fields
+    if tenant.suspension_reason:
+        return fields
+    return fields[:-2] if tenant.pool == DEFAULT_POOL else fields[:-1]
 
 
 def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:

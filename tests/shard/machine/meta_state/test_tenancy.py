@@ -22,6 +22,7 @@ from holdfast_common.protocol.changes import (
     RotateKeyWithExpiry,
     SetTenant,
     SuspendTenant,
+    SuspendTenantWithReason,
 )
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import DELETED_VERSION, Kind, Options, Status, decode_answer_list, encode
@@ -102,6 +103,25 @@ def test_tenant_admin_can_manage_only_own_keys(meta: Meta) -> None:
         assert meta.code(action, OWNER) == Code.NOT_FOUND, "nobody learns which other tenants and keys there are"
     assert meta.make(Note(1, "lock.break", "a"), OWNER).code == 0
     assert meta.make(RevokeKey(new("worker").id), OWNER).code == 0
+
+
+def test_suspension_reason_survives_a_snapshot_and_lasts_until_the_next_change_of_state(meta: Meta) -> None:
+    for action in (ResumeTenant("tenant1"), SuspendTenant("tenant1")):
+        assert meta.code(SuspendTenantWithReason("tenant1", "x" * 256)) == 0
+        restored = Meta()
+        restored.machine.restore(list(meta.machine.export()))
+        assert restored.tenant(1).suspension_reason == "x" * 256
+        meta.make(action)
+        assert meta.tenant(1).suspension_reason == ""
+    assert meta.code(SuspendTenantWithReason("tenant1", "x" * 257)) == Code.INVALID
+
+
+def test_reason_given_at_level_10_is_not_stored_with_the_tenant() -> None:
+    meta = Meta(level=10)
+    assert meta.code(SuspendTenantWithReason("tenant1", "private")) == Code.BAD_MESSAGE
+    meta.make(SuspendTenant("tenant1"))
+    meta.make(Note(1, "tenant.suspend", "tenant tenant1", {"reason": "private"}, outcome="done"))
+    assert (meta.tenant(1).state, meta.tenant(1).suspension_reason) == ("suspended", "")
 
 
 def test_non_admin_revoked_or_suspended_key_cannot_make_changes(meta: Meta) -> None:
