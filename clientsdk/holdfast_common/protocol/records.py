@@ -20,6 +20,8 @@ HOLDER: Final = "holdfast.lock.holder"
 HOLDER_TOKEN: Final = "holdfast.lock.holder.token"  # noqa: S105 - the name of an attribute
 HOLDER_LOCK: Final = "holdfast.lock.holder.lock"
 """The names of span attributes. ``HOLDER_LOCK`` is set if a tree lock waited for the holder of another name."""
+OPERATION_ID: Final = "holdfast.operation.id"
+"""The span attribute that all attempts of an acquire share. It is the id of the leader's trace of the wait."""
 
 
 class Party(Struct, array_like=True, frozen=True, gc=False):

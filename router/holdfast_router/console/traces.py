@@ -30,6 +30,7 @@ from holdfast_common.protocol.records import (
     HOLDER,
     HOLDER_LOCK,
     LOCK_NAME,
+    OPERATION_ID,
     StoredSpan,
     StoredTrace,
     decode_stored_trace,
@@ -43,7 +44,7 @@ from ..history.scope import Scope, scope_of, tenant_id_of
 from ..meta.directory import Directory
 from ..operations.requests import BaseRequest, Prefix
 from ..traces.outliers import BATCH_SPAN, TRACES_PER_SECOND
-from ..traces.trace import OPERATION_ID, is_rejected
+from ..traces.trace import is_rejected
 from ..traces.tracer import Tracer
 from ..turns import Lane, loop_turns
 from .routers import SHOWN_IDENTITY_CHARS, Coverage

@@ -23,7 +23,7 @@ from holdfast_common.protocol.frames import (
 )
 from holdfast_common.protocol.limits import NAME_BYTES_MAX, SLOW_MS
 from holdfast_common.protocol.messages import Msg, Refusal
-from holdfast_common.protocol.records import LOCK_NAME, derive_span_id, derive_trace_id
+from holdfast_common.protocol.records import LOCK_NAME, OPERATION_ID, derive_span_id, derive_trace_id
 from holdfast_common.protocol.tracing import TRACED_PER_BATCH_MAX
 from holdfast_common.protocol.usage import LIMIT_BY_STATUS, SHARE_REFUSALS
 from holdfast_common.servers.history import trace_reserve
@@ -33,7 +33,7 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 from ..dispatch.decoders import decode_tokens
 from ..dispatch.records import PendingBatch
 from ..turns import BYTES_PER_COST, REQUEST_COST, Lane, loop_turns
-from .trace import OPERATION_ID, Archive, Trace
+from .trace import Archive, Trace
 from .tracer import ACQUIRES, BatchTrace, outcome_of
 
 SLOW_S: Final = SLOW_MS / 1000

@@ -12,9 +12,6 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 Ticket = tuple[int, int, int]
 """The group, client number and sequence number of an acquire."""
 
-OPERATION_ID: Final = "holdfast.operation.id"
-"""The span attribute that all attempts of an acquire share. It is the id of the leader's trace of the wait."""
-
 _SERVED: Final = frozenset(
     {"OK", "200", "201", "204", "ok", "granted", "busy", "not_held", "unchanged", "queued", "timed_out", "cancelled"}
 )

@@ -31,7 +31,7 @@ from holdfast_common.protocol.frames import (
 )
 from holdfast_common.protocol.limits import NAME_BYTES_MAX, SLOW_MS, TRACES_PER_SECOND
 from holdfast_common.protocol.messages import Msg, Refusal
-from holdfast_common.protocol.records import LOCK_NAME, derive_trace_id
+from holdfast_common.protocol.records import LOCK_NAME, OPERATION_ID, derive_trace_id
 from holdfast_common.protocol.stream import Connection
 from holdfast_common.protocol.tracing import (
     HOP_CHARS_MAX,
@@ -52,7 +52,7 @@ from holdfast_common.servers.telemetry.tracing import Attributes, Span
 
 from ..dispatch.decoders import decode_kinds, decode_tokens
 from ..dispatch.records import PendingBatch
-from .trace import OPERATION_ID, Archive, Ticket, Trace
+from .trace import Archive, Ticket, Trace
 
 WAITING_PER_TENANT_MAX: Final = 256
 WAITING_MAX: Final = 8_192

@@ -187,3 +187,5 @@ def test_claim_in_several_groups_is_one_waiter_and_one_timeout(served: Served, b
     assert (usage()["timeouts"], usage()["failed"]["cancelled"]) == (4, 0)
     rows = browser.until(lambda: (rows := rows_of(browser, "losses", "Timed-out waits"))[3:] and rows)
     assert sorted(row["Lock"].partition("/")[0] for row in rows) == ["gpu", "gpu", "jobs", "jobs"]
+    outcomes = [row["Outcome"] for row in rows_of(browser, "traces?only=waited", "Recent traces")]
+    assert outcomes.count("timed out") == 4
