@@ -25,6 +25,7 @@ class KeyRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KEY_ROLE_READ: _ClassVar[KeyRole]
     KEY_ROLE_LOCKS: _ClassVar[KeyRole]
     KEY_ROLE_ADMIN: _ClassVar[KeyRole]
+    KEY_ROLE_TENANTS: _ClassVar[KeyRole]
 TENANT_STATE_UNSPECIFIED: TenantState
 TENANT_STATE_ACTIVE: TenantState
 TENANT_STATE_SUSPENDED: TenantState
@@ -32,6 +33,7 @@ KEY_ROLE_UNSPECIFIED: KeyRole
 KEY_ROLE_READ: KeyRole
 KEY_ROLE_LOCKS: KeyRole
 KEY_ROLE_ADMIN: KeyRole
+KEY_ROLE_TENANTS: KeyRole
 
 class Quotas(_message.Message):
     __slots__ = ("rate", "burst", "in_flight", "held", "sessions", "waiters", "waiters_per_lock", "ttl", "metadata_bytes")

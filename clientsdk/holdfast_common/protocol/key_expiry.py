@@ -50,6 +50,19 @@ class KeyExpiry(Struct, array_like=True, frozen=True):
 
 
 NO_EXPIRY: Final = KeyExpiry()
+OUTLIVES_TEXT: Final = (
+    "a key that expires cannot create a key that outlives it: give the new key a shorter lifetime, or use an "
+    "admin key that does not expire"
+)
+"""The meta group's reason for refusing a lifetime. It is part of the group's digest, so it never changes."""
+
+
+def overlap_required(an_hour: str, at_once: str) -> InvalidArgument:
+    """Return the error for a rotation without an overlap, given two examples in the caller's notation."""
+    return InvalidArgument(
+        "overlap is required, because clients that still use the old key lose their locks when it ends: write "
+        f"{an_hour} to give them an hour to switch, or {at_once} if the key has leaked"
+    )
 
 
 def check_key_durations(expires_in_ms: int | None, overlap_ms: int = 0) -> None:

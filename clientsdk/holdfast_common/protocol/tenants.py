@@ -27,7 +27,7 @@ class TenantState(enum.StrEnum):
 
 # The values are stored. Never change one. A new member needs a new level.
 class KeyRole(enum.StrEnum):
-    """The role of an API key. Each role includes the permissions of the roles before it."""
+    """The role of an API key. Each of the first three roles includes the permissions of those before it."""
 
     READ = "read"
     """May read locks and sessions."""
@@ -36,6 +36,8 @@ class KeyRole(enum.StrEnum):
     ADMIN = "admin"
     """May also break locks, end other clients' sessions and manage keys. The operator's admin keys manage all
     tenants."""
+    TENANTS = "tenants"
+    """May manage the other tenants and their keys, and read their usage. Only the operator's keys can have it."""
 
 
 class Quotas(Struct, array_like=True, frozen=True):

@@ -31,6 +31,7 @@ from holdfast_common.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, KeyR
 
 from ..admin.recipes import RecipeReader
 from ..admin.related_locks import RelatedLocks
+from ..admin.tenants_role import check_allowed, with_visible_keys
 from ..history.incidents import IncidentReader
 from ..history.scope import Scope, owner_of, scope_of
 from ..http.head import Request
@@ -204,7 +205,9 @@ class Console:
 
     def caller(self, request: Request) -> Caller:
         """Return the signed-in caller. Raises ``Unauthenticated`` or ``Forbidden``."""
-        return self._operations.caller_of(self._sign_in.principal(request), request.address)
+        principal = self._sign_in.principal(request)
+        check_allowed(principal, request.scope["path"])
+        return self._operations.caller_of(principal, request.address)
 
     def handlers(self) -> Iterator[RouteSpec]:
         """Yield the method, path and handler of each console route."""
@@ -260,12 +263,14 @@ class Console:
     async def _get_activity(self, request: Request) -> ASGIApp:
         caller, query = self._charge_caller(request), read_query(request, _RangeQuery)
         tenant = self._directory.visible_tenant(caller.tenant, query.tenant)
-        info = tenant_info(tenant, self._directory.expiries.of)
+        info = tenant_info(with_visible_keys(tenant, caller.principal), self._directory.expiries.of)
         scope = replace(scope_of(self._directory, caller.principal, query.tenant, allow_all=True), tenant=tenant)
         if not scope.sees_totals:
             return self._with_service_state(TenantActivity(info))
         coverage = self._routers.history_coverage(caller.tenant == OPERATOR)
         chart = await self._chart(scope, query, coverage)
+        if chart and caller.principal.role == KeyRole.TENANTS:
+            chart = msgspec.structs.replace(chart, contended=[])  # That role reads usage, but no lock names.
         usage, rates = await asyncio.gather(
             self._usage([tenant.number]), self._activity.rates(caller.tenant, [owner_of(tenant)])
         )

@@ -69,6 +69,7 @@ def document(server: str = "/") -> dict[str, Any]:
     types = _SchemaRegistry()
     types.add(kinds)
     types.add([AdminRequest, *get_args(AdminResult)], "Admin")
+    _require(types.components["AdminRotateKey"], "overlap_ms")
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in ENDPOINTS:
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, types)
@@ -121,6 +122,14 @@ def _referenced_schemas(schemas: dict[str, Any], paths: dict[str, Any]) -> dict[
                 used.add(schema_name)
                 pending.append(msgspec.json.encode(schemas[schema_name]))
     return {name: schema for name, schema in schemas.items() if name in used}
+
+
+def _require(schema: dict[str, Any], name: str) -> None:
+    """Mark a field as required that only the SDK's protocol may omit."""
+    field = schema["properties"][name]
+    given = next(each for each in field["anyOf"] if each["type"] != "null")
+    schema["properties"][name] = {**given, "description": field["description"]}
+    schema["required"].append(name)
 
 
 def _allow_null(schemas: dict[str, Any], paths: dict[str, Any]) -> None:

@@ -262,6 +262,59 @@ def test_rotation_with_a_lost_response_is_unknown_and_its_repetition_shows_the_s
     assert [key["name"] for key in keys(served, "lossy")] == ["first", "leaked"]
 
 
+def test_rotation_offers_only_possible_lifetimes_and_reports_the_real_ends(served, browser):
+    served.admin("tenant.create", id="ending")
+    own = served.admin("key.create", tenant="ending", name="own", role="admin", expires_in_ms=8 * 86_400_000)
+    served.admin("key.create", tenant="ending", name="brief", expires_in_ms=1000)
+    browser.sign_in(own["api_key"])
+    browser.open("keys")
+    click(browser, "Rotate key first")
+    default, *others = browser.texts("dialog [name=lifetime] option")
+    assert (default.startswith("with your own key"), others) == (True, ["after 1 day", "after 7 days"])
+    browser.one("dialog option", "at once").click()
+    confirm(browser)
+    browser.one("#news", f"The new key expires at {default.partition(' at ')[2]}")
+    browser.press("Close")
+    assert keys(served, "ending")[0]["expires_ms"] == own["key"]["expires_ms"]
+
+    browser.until(lambda: browser.hurry() or "expired" in browser.texts("main td"))
+    click(browser, "Rotate key brief")
+    browser.one("dialog option", "after 1 hour").click()
+    confirm(browser)
+    browser.one("#news", "The old key has ended")
+    browser.press("Close")
+
+    click(browser, "Rotate key own")
+    browser.one("dialog option", "at once").click()
+    with losing_responses(browser, "key.rotate"):
+        confirm(browser)
+        browser.one("dialog [role=alert]", "sign in with another admin key")
+    browser.press("Cancel")
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("keys?tenant=ending")
+    browser.until(lambda: browser.hurry() or "own" in [row["Name"] for row in browser.rows("Revoked keys")])
+
+
+def test_key_limited_to_tenants_can_use_every_page_that_it_is_offered(served, browser):
+    made = served.admin("key.create", tenant="operator", name="sign-up", role="tenants")
+    browser.sign_in(made["api_key"])
+    browser.press("Create tenant")
+    field(browser, "id").send_keys("signed-up", Keys.ENTER)
+    browser.one("dialog input[readonly]")
+    browser.press("Close")
+    assert browser.texts("header nav a") == ["Tenants", "Usage", "API keys"]
+    for page, selector, text in (
+        ("usage", "main td, main th", "signed-up"), ("keys", "tbody th", "sign-up"),
+        ("overview?tenant=signed-up", "main button", "Edit quotas"), ("usage?tenant=signed-up", "main h2", "Totals"),
+        ("keys?tenant=signed-up", "main button", "Rotate"),
+    ):  # fmt: skip
+        browser.open(page)
+        browser.one(selector, text)
+        assert browser.texts("main .problem") == []
+    assert browser.texts("nav.pages a") == ["Quotas", "Usage", "API keys"]
+    served.admin("key.revoke", key=made["api_key"])
+
+
 def test_form_survives_an_error_and_its_secret_stays_until_close(served, browser):
     served.admin("tenant.create", id="departments")
     lead = served.admin("key.create", tenant="departments", name="lead", role="admin", prefix="a/")

@@ -417,7 +417,8 @@ ADMIN_MESSAGES = st.one_of(
     st.tuples(st.just("GetTenant"), st.builds(apb.GetTenantRequest, tenant=TENANTS)),
     st.tuples(st.just("CreateKey"), st.builds(
         apb.CreateKeyRequest, tenant=TENANTS, name=TEXTS, role=st.integers(0, 9), prefix=TEXTS, request_id=TEXTS)),
-    st.tuples(st.just("RotateKey"), st.builds(apb.RotateKeyRequest, key=TEXTS, request_id=TEXTS)),
+    st.tuples(st.just("RotateKey"),
+              st.builds(apb.RotateKeyRequest, key=TEXTS, overlap=st.just({}), request_id=TEXTS)),
     st.tuples(st.just("RevokeKey"), st.builds(apb.RevokeKeyRequest, key=TEXTS)),
     st.tuples(st.just("ListTenantLocks"), st.builds(
         apb.ListTenantLocksRequest, tenant=TENANTS, prefix=TEXTS, page_size=NUMBERS, page_token=TEXTS)),

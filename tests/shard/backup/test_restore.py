@@ -12,12 +12,14 @@ import pytest
 from msgspec import convert
 from msgspec.structs import replace
 
-from holdfast_common.protocol.changes import Change, RotateKeyWithExpiry
+from holdfast_common.protocol.changes import Change, CreateKey, RotateKeyWithExpiry
 from holdfast_common.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status, encode
 from holdfast_common.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, stamp_of
 from holdfast_common.protocol.names import slot_of
 from holdfast_common.protocol.recipes import JobPage, RunOutcome
 from holdfast_common.protocol.redis_keys import FOREVER, KeyType, KeyView
+from holdfast_common.protocol.security.api_keys import new_key
+from holdfast_common.protocol.tenants import KeyRole
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
 from holdfast_shard.backup.summary import summarize
@@ -143,6 +145,15 @@ def test_restore_keeps_the_expiry_of_api_keys(cluster: Machines) -> None:
     cluster.restore()
     ends = {key: expiry.expires_ms - TAKEN_MS for key, expiry in cluster.meta.record.key_expiries.items()}
     assert ends == {old.id: 1000, rotation.id: 9000}
+
+
+def test_restore_keeps_an_operator_key_limited_to_tenants(cluster: Machines) -> None:
+    (first,) = cluster.formation.tenants[0].keys
+    creation = CreateKey("operator", new_key("sign-up", KeyRole.TENANTS, "", TAKEN_MS)[0])
+    change = Op(Kind.CHANGE, options=Options(change=encode(Change(bytes(16), first.id, "", TAKEN_MS, creation))))
+    cluster.meta.apply(1, 1, build_entry(1, 0, [frame(0, section(0, 0, [change]))]))
+    cluster.restore()
+    assert creation.key in cluster.meta.record.tenants[0].keys
 
 
 def test_restored_share_covers_a_large_sorted_set(cluster: Machines) -> None:

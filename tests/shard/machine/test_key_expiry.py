@@ -18,7 +18,7 @@ from holdfast_common.protocol.changes import (
     SuspendTenant,
 )
 from holdfast_common.protocol.errors import Code
-from holdfast_common.protocol.levels import DISTRIBUTED_LEVEL, OLDEST
+from holdfast_common.protocol.levels import BILLING_LEVEL, CUT_ROTATIONS_LEVEL, DISTRIBUTED_LEVEL, OLDEST
 from holdfast_common.protocol.limits import (
     API_KEY_LIFETIME_MS_MAX,
     API_KEY_LIFETIME_MS_MIN,
@@ -102,11 +102,20 @@ def test_key_cannot_create_a_key_that_outlives_it_or_has_a_wider_prefix(meta: Ti
     meta.now_ms = 11_000
     for action in (
         CreateKey("tenant1", new(C, prefix="jobs/")), expiring(C, 4001, prefix="jobs/"), rotation(B, C, 0, 4001),
-        rotation(D, C, 1), expiring(C, 1000), rotation(OWNER, C, 1, 1000),
+        expiring(C, 1000), rotation(OWNER, C, 1, 1000),
     ):  # fmt: skip
         assert meta.code(action, B) == Code.FORBIDDEN
     assert meta.code(rotation(B, C, 1000), B) == 0
     assert meta.ends() == {B: 12_000, C: 15_000, D: math.inf}
+
+
+@pytest.mark.parametrize("lifetime_ms", [None, 60_000])
+def test_rotation_without_a_lifetime_is_cut_to_the_callers_end_from_level_11(lifetime_ms: int | None) -> None:
+    for level, code, ends in ((BILLING_LEVEL, Code.FORBIDDEN, None), (CUT_ROTATIONS_LEVEL, 0, 15_000)):
+        meta = TimedMeta(level=level)
+        meta.make(expiring(B, 5000))
+        meta.make(expiring(D, lifetime_ms) if lifetime_ms else CreateKey("tenant1", new(D)))
+        assert (meta.code(rotation(D, C, 0), B), meta.ends().get(C)) == (code, ends)
 
 
 def test_key_can_repeat_its_own_rotation_during_the_overlap(meta: TimedMeta) -> None:

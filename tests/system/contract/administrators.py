@@ -166,7 +166,7 @@ class ByStream:
             case "key.create":
                 made = await self._admin.create_key(**given)
             case "key.rotate":
-                made = await self._admin.rotate_key(**{"overlap": 0, **given})
+                made = await self._admin.rotate_key(**given)
             case _:
                 await self._admin.revoke_key(**given)
                 return {}
@@ -174,7 +174,12 @@ class ByStream:
 
 
 _STATES = {pb.TENANT_STATE_ACTIVE: "active", pb.TENANT_STATE_SUSPENDED: "suspended"}
-_ROLES = {pb.KEY_ROLE_READ: "read", pb.KEY_ROLE_LOCKS: "locks", pb.KEY_ROLE_ADMIN: "admin"}
+_ROLES = {
+    pb.KEY_ROLE_READ: "read",
+    pb.KEY_ROLE_LOCKS: "locks",
+    pb.KEY_ROLE_TENANTS: "tenants",
+    pb.KEY_ROLE_ADMIN: "admin",
+}
 _MODES = ("", "exclusive", "shared", "permits")
 _RPCS = {
     "tenant.create": "CreateTenant", "tenant.list": "ListTenants", "tenant.show": "GetTenant",

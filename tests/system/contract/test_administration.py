@@ -143,7 +143,7 @@ async def test_tenant_admin_creates_rotates_and_revokes_keys(office: Office) -> 
     assert made["api_key"].split("_")[1] == made["key"]
     plain = await owner.ask("key.create", {})
     assert (plain["role"], plain["prefix"]) == ("locks", "")
-    rotated = await owner.ask("key.rotate", {"key": made["key"]})
+    rotated = await owner.ask("key.rotate", {"key": made["key"], "overlap_ms": 0})
     assert (rotated["name"], rotated["role"], rotated["prefix"]) == ("worker", "read", "jobs/")
     assert rotated["key"] != made["key"]
     await owner.ask("key.revoke", {"key": plain["key"]})
@@ -175,7 +175,9 @@ async def test_rotation_with_overlap_keeps_both_keys_valid_and_passes_on_the_lif
     for each in (old, new):
         assert (each["name"], each["lifetime_ms"]) == ("worker", 7_200_000)
         assert await listed(await office.of(each["api_key"]), "lock.list", "locks") == []
-    assert (await owner.ask("key.rotate", {"key": new["key"], "expires_in_ms": 60_000}))["lifetime_ms"] == 60_000
+    assert await refused(owner, "key.rotate", key=new["key"]) == "invalid-argument"
+    brief = await owner.ask("key.rotate", {"key": new["key"], "overlap_ms": 0, "expires_in_ms": 60_000})
+    assert brief["lifetime_ms"] == 60_000
     assert await refused(owner, "key.create", expires_in_ms=0) == "invalid-argument"
     assert await refused(owner, "key.rotate", key=old["key"], overlap_ms=-1000) == "invalid-argument"
 
@@ -183,7 +185,7 @@ async def test_rotation_with_overlap_keeps_both_keys_valid_and_passes_on_the_lif
 async def test_caller_that_rotates_or_revokes_own_key_receives_response(office: Office) -> None:
     """Without the response, the caller would never learn its new key."""
     _, owner, key = await owned(office, "own-key")
-    rotated = await owner.ask("key.rotate", {"key": key.split("_")[1]})
+    rotated = await owner.ask("key.rotate", {"key": key.split("_")[1], "overlap_ms": 0})
     again = await office.of(rotated["api_key"])
     assert (await again.ask("tenant.show", {}))["keys"] == [("first", "admin", "")]
     await again.ask("key.revoke", {"key": rotated["key"]})

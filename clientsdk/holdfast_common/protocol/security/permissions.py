@@ -14,7 +14,8 @@ from holdfast_common.protocol.frames import Kind, Options
 from holdfast_common.protocol.operations import ADMIN_KINDS, PREFIX_KINDS, ROLES
 from holdfast_common.protocol.tenants import OPERATOR, KeyRole, Principal
 
-_RANKS: Final = {KeyRole.READ: 0, KeyRole.LOCKS: 1, KeyRole.ADMIN: 2}
+_RANKS: Final = {KeyRole.READ: 0, KeyRole.LOCKS: 1, KeyRole.ADMIN: 2, KeyRole.TENANTS: 0}
+"""Routers first check a key with the role ``tenants`` against their list of what it may request."""
 
 
 def check_permission(key: Principal, needed: KeyRole, *names: str) -> None:

@@ -9,7 +9,7 @@ const RESULT_SHOWN_MS = 20_000;
  *   title, text, fields  the dialog's content, which must name everything that the change affects
  *   action, danger       the label of the button, and whether the change cannot be undone
  *   request  (values, element) => [type, fields] of the admin request. It may read first, and throw `refusal(text)`
- *   done     (values) => the message after success, including when the change takes effect
+ *   done     (values, result) => the message after success, including when the change takes effect
  *   check    the advice for finding out whether the change was made, if its response is lost
  * The dialog stays open with its values until the change has succeeded. If the result has an API key, that is shown. */
 export async function change(scope, form) {
@@ -54,7 +54,7 @@ export async function change(scope, form) {
       isSent = true;
       const result = await admin(...request, { "Idempotency-Key": id });
       close(dialog);
-      report(form.done(values));
+      report(form.done(values, result));
       if (result.api_key) showSecret(result.api_key);
     } catch (error) {
       if (!(error instanceof Problem)) throw error;

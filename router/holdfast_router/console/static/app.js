@@ -51,6 +51,9 @@ const SECTIONS = [
   ["Account", [quotas, usage, keys, audit]],
 ];
 
+/** The only pages of a key with the role `tenants`. For it, Quotas takes the place of the Overview. */
+const TENANTS_ROLE_PAGES = [tenants, quotas, usage, keys];
+
 /** The pages that old links lead to. An election is stored as an ordinary lock. */
 const RETIRED = new Map([["elections", "locks"]]);
 
@@ -67,7 +70,8 @@ let wake = () => {};
 
 const app = document.getElementById("app");
 
-const isAllowed = (page) => (page.about !== "cluster" || me.operator) && (page.allowed?.(me) ?? true);
+const isAllowed = (page) =>
+  me.role === "tenants" ? TENANTS_ROLE_PAGES.includes(page) : (page.about !== "cluster" || me.operator) && (page.allowed?.(me) ?? true);
 
 const headingOf = (page, scope) => page.heading?.(scope) ?? page.title;
 
@@ -77,7 +81,8 @@ async function open() {
   const { id, params } = address();
   const tenant = me.operator ? (params.tenant ?? "") : me.tenant;
   const isOpen = (one) => isAllowed(one) && (tenant !== "" || (one.about ?? "tenant") !== "tenant");
-  const page = PAGES.find((one) => one.id === (RETIRED.get(id) ?? id) && isOpen(one)) ?? PAGES.find(isOpen);
+  const wanted = id === overview.id && !isAllowed(overview) ? quotas.id : (RETIRED.get(id) ?? id);
+  const page = PAGES.find((one) => one.id === wanted && isOpen(one)) ?? PAGES.find(isOpen);
   const scope = {
     me,
     /** The id of the tenant that the page shows. */

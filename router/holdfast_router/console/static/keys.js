@@ -11,6 +11,11 @@ const ROLES = [
   ["locks", "locks: also acquire locks"],
   ["admin", "admin: also break locks, manage keys"],
 ];
+const OPERATOR_ROLES = [
+  ["read", "read: view all tenants and the cluster"],
+  ["tenants", "tenants: only manage tenants and their keys"],
+  ["admin", "admin: manage all tenants and the cluster"],
+];
 
 const HOUR_MS = 3_600_000;
 const DAY_MS = 24 * HOUR_MS;
@@ -66,21 +71,34 @@ const keyButton = (verb, key, onclick, kind = null) =>
 /** Return a list without a preselected entry. The browser submits its form only after the user has chosen one. */
 const requiredChoice = (label, name, all) => field(label, h("select", { name, required: true }, options("", [["", "choose …"], ...all])));
 
-const lifetimeField = (label, unset) => field(label, h("select", { name: "lifetime" }, options("", [["", unset], ...LIFETIMES])));
+const lifetimeField = (label, unset, all = LIFETIMES) => field(label, h("select", { name: "lifetime" }, options("", [["", unset], ...all])));
 const lifetimeOf = (given) => (given.lifetime ? Number(given.lifetime) : undefined);
 
 const idOf = (scope, key) =>
   audit.allowed(scope.me) ? h("a", { href: scope.to("audit", { key }), title: "Show this key's actions in the audit log" }, key) : key;
+
+/** Look up the name of each revoked key once. Only the audit log still has it. */
+async function loadNames({ me, kept }, tenant, revoked) {
+  kept.names ??= new Map();
+  for (const { key } of revoked.filter((one) => audit.allowed(me) && !kept.names.has(one.key))) {
+    const { records } = await orNote(admin("audit.list", { tenant: tenant.id, action: "key", target: key }));
+    if (records) kept.names.set(key, records.flatMap((one) => [one.before, one.after]).find((one) => one.id === key)?.name);
+  }
+}
 
 export const keys = {
   id: "keys",
   title: "API keys",
   about: "both",
   every: 10_000,
-  load: ({ asked: tenant }) => Promise.all([admin("tenant.show", { tenant }), orNote(admin("key.usage", { tenant }))]),
+  async load(scope) {
+    const [tenant, usage] = await Promise.all([admin("tenant.show", { tenant: scope.asked }), orNote(admin("key.usage", { tenant: scope.asked }))]);
+    await loadNames(scope, tenant, usage.keys?.filter((one) => one.revoked) ?? []);
+    return [tenant, usage];
+  },
   view(scope, [tenant, usage]) {
     const used = new Map(usage.keys?.map((one) => [one.key, one]));
-    const isAdmin = scope.me.role === "admin";
+    const isAdmin = scope.me.role === "admin" || (scope.me.role === "tenants" && tenant.id !== "operator");
     const rows = tenant.keys.map((key) => ({
       key: key.id,
       values: { ...key, ...used.get(key.id), expires_ms: key.expires_ms ?? Number.MAX_SAFE_INTEGER },
@@ -110,7 +128,7 @@ export const keys = {
     ];
     const revoked = [...used.values()]
       .filter((one) => one.revoked)
-      .map((one) => ({ key: one.key, cells: [idOf(scope, one.key), ...useOf(one)] }));
+      .map((one) => ({ key: one.key, cells: [own(scope.kept.names.get(one.key) || "–"), idOf(scope, one.key), ...useOf(one)] }));
     return [
       expiryWarning(scope, tenant),
       isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope, tenant) }, "Create key …"),
@@ -118,7 +136,7 @@ export const keys = {
         order: { by: "created_ms" },
       }),
       note(usage) || (!isAdmin && hint("Only administrators can see the usage of other keys.")),
-      revoked.length > 0 && panel("Revoked keys", table("Revoked keys", [["Id"], ...USE], revoked, "")),
+      revoked.length > 0 && panel("Revoked keys", table("Revoked keys", [["Name"], ["Id"], ...USE], revoked, "")),
     ];
   },
 };
@@ -136,7 +154,7 @@ function create(scope, tenant) {
     fields: [
       field("Name", h("input", { name: "name", maxlength: 100, required: true })),
       isOperator && requiredChoice("Tenant", "tenant", [[tenant.id, "operator: all tenants"]]),
-      field("Role", h("select", { name: "role" }, options(isOperator ? "read" : "locks", ROLES))),
+      field("Role", h("select", { name: "role" }, isOperator ? options("read", OPERATOR_ROLES) : options("locks", ROLES))),
       field(`Lock name prefix (${scope.me.prefix ? "must start with that of your key" : "leave empty to allow all names"})`, h("input", prefix)),
       lifetimeField("Expires", "never"),
     ],
@@ -146,6 +164,28 @@ function create(scope, tenant) {
     done: () => "The key was created",
     check: "Confirm again with the same values to get the secret. If that fails and the key is listed, rotate it.",
   });
+}
+
+/** Return the lifetimes that a rotation can give. A key cannot create a key of its own tenant that outlives it. */
+function successorField(scope, tenant, key) {
+  const label = "The new key expires";
+  const same = key.expires_ms ? "after the same lifetime as the old key" : "never";
+  const caller = tenant.keys.find((one) => one.id === scope.me.key);
+  if (!caller?.expires_ms) return lifetimeField(label, same);
+  // A replaced key shows the end of its overlap, and the limit is its original end.
+  if (caller.replaced) return lifetimeField(label, "as late as the old key's lifetime and your own key allow");
+  const fits = (ms) => ms <= remainingMs(caller);
+  const unset = fits((key.expires_ms ?? Infinity) - key.created_ms) ? same : `with your own key, at ${absolute(caller.expires_ms)}`;
+  return [
+    lifetimeField(label, unset, LIFETIMES.filter(([ms]) => fits(Number(ms)))),
+    hint("The new key cannot outlive your own. Only an admin key that expires later or never, of this tenant or of the operator, can extend it."),
+  ];
+}
+
+function rotationResult(old, overlapMs, { expires_ms }) {
+  const leftMs = Math.min(overlapMs, remainingMs(old));
+  return `The key was rotated. The old key ${leftMs > 0 ? `ends ${atTheLatest(leftMs)}` : "has ended"}. ` +
+    `The new key ${expires_ms ? `expires at ${absolute(expires_ms)}` : "never expires"}.`;
 }
 
 function rotate(scope, tenant, key) {
@@ -161,14 +201,16 @@ function rotate(scope, tenant, key) {
     ],
     fields: [
       requiredChoice("The old key ends, at the latest", "overlap", OVERLAPS),
-      lifetimeField("The new key expires", key.expires_ms ? "after the same lifetime as the old key" : "never"),
+      successorField(scope, tenant, key),
     ],
     action: "Rotate key",
     request: (given) => ["key.rotate", { key: key.id, overlap_ms: Number(given.overlap), expires_in_ms: lifetimeOf(given) }],
-    done: ({ overlap }) =>
-      `The key was rotated. The old key ${Number(overlap) ? `ends ${atTheLatest(Math.min(Number(overlap), remainingMs(key)))}` : "has ended"}.`,
-    check: "The old key may have ended. Confirm again with the same values to get the new secret. If that fails and a new key " +
-      "of this name is listed, rotate that one.",
+    done: ({ overlap }, made) => rotationResult(key, Number(overlap), made.key),
+    check: key.id === scope.me.key
+      ? "If your key has ended, the new secret is lost: sign in with another admin key, or ask the operator, to rotate the new key " +
+        "of this name. If you are still signed in, confirm again with the same values."
+      : "The old key may have ended. Confirm again with the same values to get the new secret. If that fails and a new key " +
+        "of this name is listed, rotate that one.",
   });
 }
 

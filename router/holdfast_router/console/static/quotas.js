@@ -49,7 +49,7 @@ export const quotas = {
   load: loadUsage,
   view(scope, usage) {
     const [{ tenant, chart }, range] = [scope.activity, rangeOf(scope)];
-    const mayEdit = scope.me.operator && scope.me.role === "admin";
+    const mayEdit = scope.me.operator && scope.me.role !== "read";
     const lately = chart && !chart.note && panel(`Refusals and timeouts ${range.within}`, failureTable("Recent refusals", chart.totals));
     const ever = usage && (note(usage) || failureTable("All refusals", { ...usage.refusals, timeouts: usage.timeouts }));
     return [

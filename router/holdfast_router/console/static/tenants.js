@@ -33,10 +33,10 @@ export const tenants = {
     searchForm(scope, [
       field("Id or name", h("input", { type: "search", name: "text", value: textOf(scope), maxlength: 256, "aria-keyshortcuts": "/" })),
       h("button", {}, "Search"),
-      scope.me.role === "admin" && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
+      scope.me.role !== "read" && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
     ]),
   view(scope, found) {
-    const mayEdit = scope.me.role === "admin";
+    const mayEdit = scope.me.role !== "read";
     const amount = (value, limit, counted = value) => (value === undefined ? "–" : [number(value), bar(counted, limit)]);
     const hasPools = found.tenants.some(({ tenant }) => tenant.pool);
     const hasRates = found.parts.every((part) => part.has_rates);

@@ -8,7 +8,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast_common.protocol.errors import Forbidden, InvalidArgument
-from holdfast_common.protocol.key_expiry import NO_EXPIRY, KeyExpiry
+from holdfast_common.protocol.key_expiry import NO_EXPIRY, OUTLIVES_TEXT, KeyExpiry
+from holdfast_common.protocol.levels import CUT_ROTATIONS_LEVEL
 from holdfast_common.protocol.tenants import ApiKey
 
 _YEAR_9000_MS: Final = 221_845_392_000_000
@@ -32,14 +33,12 @@ class KeyExpiries(dict[str, KeyExpiry]):
             return None
         return replace(expiry, overlap_end_ms=_earlier(_later_by(overlap_ms, now_ms), expiry.expires_ms))
 
-    def inherited_end_ms(self, old: ApiKey, now_ms: int, limit_ms: int | None) -> int | None:
-        """Return the expiry time of a successor that gets the lifetime of ``old``.
-
-        The time is cut to ``limit_ms``, unless the successor would then expire before ``old``.
-        """
+    def inherited_end_ms(self, old: ApiKey, now_ms: int, limit_ms: int | None, level: int) -> int | None:
+        """Return the expiry time of a successor that gets the lifetime of ``old``, cut to ``limit_ms``."""
         old_end_ms = self[old.id].lifetime_end_ms
-        _check_limit(old_end_ms, limit_ms)
-        return None if old_end_ms is None else _earlier(_later_by(old_end_ms - old.created_ms, now_ms), limit_ms)
+        if level < CUT_ROTATIONS_LEVEL:
+            _check_limit(old_end_ms, limit_ms)
+        return limit_ms if old_end_ms is None else _earlier(_later_by(old_end_ms - old.created_ms, now_ms), limit_ms)
 
 
 def requested_end_ms(expires_in_ms: int | None, now_ms: int, limit_ms: int | None) -> int | None:
@@ -51,10 +50,7 @@ def requested_end_ms(expires_in_ms: int | None, now_ms: int, limit_ms: int | Non
 
 def _check_limit(end_ms: int | None, limit_ms: int | None) -> None:
     if limit_ms is not None and (end_ms is None or end_ms > limit_ms):
-        raise Forbidden(
-            "a key that expires cannot create a key that outlives it: give the new key a shorter lifetime, or use an "
-            "admin key that does not expire"
-        )
+        raise Forbidden(OUTLIVES_TEXT)
 
 
 def _earlier(end_ms: int, limit_ms: int | None) -> int:

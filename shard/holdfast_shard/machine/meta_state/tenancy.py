@@ -38,7 +38,7 @@ from holdfast_common.protocol.changes import (
 from holdfast_common.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast_common.protocol.frames import decoder
 from holdfast_common.protocol.key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
-from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL, SEPARATE_TENANTS_LEVEL
+from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL, SEPARATE_TENANTS_LEVEL, TENANTS_ROLE_LEVEL
 from holdfast_common.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
     CHANGES_REMEMBERED_MAX,
@@ -67,7 +67,6 @@ from .key_expiries import KeyExpiries, requested_end_ms
 from .layout import LayoutState
 from .text_rules import TextRules, quoted
 
-_ROLES: Final = frozenset(KeyRole)
 _NEWEST_RULES: Final = TextRules()
 
 
@@ -92,8 +91,9 @@ def check_plan(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = Fa
 def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
     check_text("a key's name", key.name, KEY_NAME_BYTES_MAX, rules, stored=stored)
     check_text("a key's prefix", key.prefix, KEY_PREFIX_BYTES_MAX, rules, stored=stored)
-    if key.role not in _ROLES:
-        raise InvalidArgument(f"a key's role is one of {', '.join(KeyRole)}")
+    roles = [role for role in KeyRole if role != KeyRole.TENANTS or rules.level >= TENANTS_ROLE_LEVEL]
+    if key.role not in roles:
+        raise InvalidArgument(f"a key's role is one of {', '.join(roles)}")
     if len(key.id) != ID_CHARS or len(key.salt) != SALT_BYTES or len(key.digest) != DIGEST_BYTES:
         raise InvalidArgument("this is no API key")
 
@@ -324,8 +324,10 @@ class Tenancy:
         if self.expiries[change.key].has_passed(change.when_ms):
             raise Forbidden("this key has expired")
         key, tenant = self._get_key(actor_tenant, change.key), self.tenants[actor_tenant]
-        if key.role != KeyRole.ADMIN:
+        if key.role not in (KeyRole.ADMIN, KeyRole.TENANTS):
             raise Forbidden("this needs a key with role admin")
+        if key.role == KeyRole.TENANTS and tenant_number == OPERATOR:
+            raise Forbidden("the role tenants cannot change the operator, its keys or the cluster")
         if tenant.state != TenantState.ACTIVE:
             raise Forbidden(f"tenant {tenant.id} is suspended")
         is_key_action = isinstance(action, CreateKey | RotateKey | RevokeKey | Note)
@@ -420,7 +422,10 @@ class Tenancy:
         self._check_prefix(context.key, key.prefix)
         dropped = self._keys_to_evict(tenant, now_ms)
         if tenant.number == OPERATOR and (key.role == KeyRole.LOCKS or key.prefix):
-            raise InvalidArgument("the operator's keys take no locks: their role is admin or read, without a prefix")
+            roles = "admin, tenants or read" if self.rules.level >= TENANTS_ROLE_LEVEL else "admin or read"
+            raise InvalidArgument(f"the operator's keys take no locks: their role is {roles}, without a prefix")
+        if tenant.number != OPERATOR and key.role == KeyRole.TENANTS:
+            raise InvalidArgument(f"the role tenants needs the tenant operator, got {tenant.id}")
         expiry = KeyExpiry(requested_end_ms(expires_in_ms, now_ms, self._lifetime_limit_ms(tenant, context)))
         self._set_keys(tenant, (*tenant.keys, key), {key.id: expiry}, context)
         self._drop_keys(dropped, context)
@@ -438,7 +443,7 @@ class Tenancy:
         self._check_prefix(context.key, old.prefix)
         limit_ms = self._lifetime_limit_ms(tenant, context)
         if expires_in_ms is None:
-            end_ms = self.expiries.inherited_end_ms(old, now_ms, limit_ms)
+            end_ms = self.expiries.inherited_end_ms(old, now_ms, limit_ms, self.rules.level)
         else:
             end_ms = requested_end_ms(expires_in_ms, now_ms, limit_ms)
         before = self._view_of_key(old)

@@ -14,18 +14,21 @@ from holdfast_common.protocol.changes import (
     Changed,
     CreateExpiringKey,
     CreateKey,
+    CreatePool,
     DeleteTenant,
     Note,
     ResumeTenant,
     RevokeKey,
     RotateKey,
     RotateKeyWithExpiry,
+    SetCluster,
     SetTenant,
     SuspendTenant,
     SuspendTenantWithReason,
 )
 from holdfast_common.protocol.errors import Code
 from holdfast_common.protocol.frames import DELETED_VERSION, Kind, Options, Status, decode_answer_list, encode
+from holdfast_common.protocol.levels import BILLING_LEVEL
 from holdfast_common.protocol.limits import (
     AUDIT_SCANNED_MAX,
     AUDIT_TAIL_MAX,
@@ -47,6 +50,24 @@ from tests.support.tenants import meta_of, tenant_of
 @pytest.fixture
 def meta() -> Meta:
     return Meta()
+
+
+def test_role_tenants_is_refused_below_level_11_as_by_earlier_releases() -> None:
+    response = Meta(level=BILLING_LEVEL).make(CreateKey("operator", new("s", KeyRole.TENANTS)))
+    assert (response.code, response.message) == (Code.INVALID, "a key's role is one of read, locks, admin")
+
+
+def test_role_tenants_changes_other_tenants_but_not_the_operator_or_the_cluster(meta: Meta) -> None:
+    key = new("s", KeyRole.TENANTS)
+    assert meta.code(CreateKey("tenant1", key)) == Code.INVALID
+    assert meta.code(CreateKey("operator", key)) == 0
+    for action in (
+        CreateKey("operator", new("b")), RotateKey(key.id, "b" * 12, key.salt, key.digest), RevokeKey(RULER),
+        SetTenant("operator", "Mine"), SetCluster(replicas=1), CreatePool("more", 1), Note(0, "cluster.backup", ""),
+    ):  # fmt: skip
+        assert meta.code(action, key.id) == Code.FORBIDDEN
+    for action in (create(), CreateKey("acme", new("b")), SuspendTenant("acme"), DeleteTenant("acme")):
+        assert meta.code(action, key.id) == 0
 
 
 def test_tenant_is_created_updated_and_deleted_and_number_is_not_reused(meta: Meta) -> None:

@@ -13,9 +13,10 @@ import pytest
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.errors import Unauthenticated
+from holdfast.errors import Forbidden, Unauthenticated
 from holdfast.v1 import locks_pb2
 from holdfast_cli.program import run_program
+from holdfast_common.protocol.admin.requests import KeyMade, RotateKey
 from tests.router.grpc.calling import Api
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee]
@@ -140,3 +141,24 @@ def test_recovery_skips_an_operator_key_that_has_expired() -> None:
     with LocalCluster(shape=SHAPE) as cluster:
         asyncio.run(rotate())
         assert run_program(["key", "recover", "--formation", str(cluster.formation)]) == 0
+
+
+async def test_refused_lifetime_says_who_can_extend_the_key(cluster: LocalCluster, admin: holdfast.admin.Admin) -> None:
+    own = await admin.create_key(role="admin", expires=3600)
+    async with holdfast.admin.connect(cluster.url, own.api_key) as expiring:
+        with pytest.raises(Forbidden, match="of this tenant or of the operator, can extend the key"):
+            await expiring.rotate_key(own.key.id, overlap=0, expires=7200)
+        assert (await expiring.rotate_key(own.key.id, overlap=0)).key.expires_ms == own.key.expires_ms
+
+
+async def test_overlap_is_required_over_http_but_not_on_the_sdk_port(
+    cluster: LocalCluster, admin: holdfast.admin.Admin
+) -> None:
+    key = (await admin.create_key()).key.id
+    async with http_client(cluster, cluster.api_key) as http:
+        schemas = (await http.get("/openapi.json")).json()["components"]["schemas"]
+        assert "overlap_ms" in schemas["AdminRotateKey"]["required"]
+        response = await http.post("/v1/admin", json={"type": "key.rotate", "key": key, "overlap_ms": None})
+        assert '"overlap_ms": 0 if the key has leaked' in response.json()["detail"]
+    await admin._request(RotateKey(key), KeyMade)  # This is how 0.12.0 sends an overlap of 0.
+    assert key not in [each.id for each in (await admin.tenant()).keys]
