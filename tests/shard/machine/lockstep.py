@@ -387,6 +387,7 @@ class World:
         encoded_frames = [encode(frame) for frame in frames]
         payload = None if stamp is None else build_entry(stamp, elapsed_ms, encoded_frames, control)
         exported, last_move = self.machine.exported, self.reference.moving.last.move
+        moved = self.machine._lock_table.moves.last.move
         result = self.machine.apply(self.index, self.term, payload)
         expected = self.reference.apply(self.term, stamp, elapsed_ms, frames, control)
         if self.copy is not None:
@@ -397,7 +398,8 @@ class World:
         if result.refused:
             return []
         self._learn(frames, answers)
-        if self.machine.exported is not exported and decode_import(self.machine.exported).slots:
+        is_new = self.machine.exported is not exported and decode_import(self.machine.exported).move > moved
+        if is_new and decode_import(self.machine.exported).slots:
             self.other_group.take(decode_import(self.machine.exported), self.machine.clock_ms)
         if self.compared and self.reference.moving.last.move != last_move:
             invariants.check_rows(self.machine)
@@ -405,7 +407,7 @@ class World:
         # Use real time, because the group clock may pause but must never run faster.
         self.beliefs.told(self.real_ms, frames, answers, result.events, self.reference.level)
         for belief in self.beliefs.living(self.real_ms):
-            assert self._is_held(belief), f"somebody still counts on {belief}"
+            assert self._is_held(belief) or self._is_erased(belief.tenant), f"somebody still counts on {belief}"
         return answers
 
     def _agree(
@@ -426,6 +428,10 @@ class World:
         # The group does not know which token of a delegated hold is in use.
         is_owned = self.machine.has_name(belief.tenant, slot_of(belief.tenant, belief.name), belief.name)
         return is_owned and answers.statuses in (bytes([Status.OK]), bytes([Status.MOVED]))
+
+    def _is_erased(self, tenant: int) -> bool:
+        """Return whether the group may have dropped the tenant's locks, because it can never grant them again."""
+        return self.reference.level >= 11 and tenant in self.reference.gone and not any(self.machine.share_of(tenant))
 
     def _holds_of(self, tenant: int, client: int, lease: int) -> HoldsView:
         body = section(client, 0, [Op(Kind.HOLDS, lease=lease)])

@@ -18,6 +18,7 @@ from holdfast_common.protocol.limits import (
     HOLDERS_PER_LOCK_MAX,
     REQUEST_ID_MS,
     SETTLE_MS_MAX,
+    TTL_MS_MAX,
 )
 from holdfast_shard.machine.handlers.expiry import FREED_PER_TURN
 from tests.shard.machine.reference_jobs import Jobs
@@ -75,7 +76,8 @@ class Book:
         self.paused: dict[int, bool] = {}
         """The tenants that a PAUSE of this entry has named."""
         self.gone: dict[int, int] = {}
-        """For each deleted tenant, the time of its deletion or of the last check for remaining rows."""
+        """For each deleted tenant, the time of its deletion or of the last check for remaining rows. It is negative
+        while the tenant is being erased."""
         self.over: list[Lease | Hold | Waiter] = []
         """The expired items, in the order in which they will be freed."""
         self.events: list[tuple[int, int, int, int, int, str, int, int, int, int, str]] = []
@@ -165,6 +167,9 @@ class Book:
     def quota_share(self, tenant: int) -> Allotted:
         return self.allotted.get(tenant, Allotted())
 
+    def is_erasing(self, tenant: int) -> bool:
+        return self.gone.get(tenant, 0) < 0
+
     def is_stranger(self, tenant: int) -> bool:
         return self.level >= 6 and tenant not in self.allotted
 
@@ -227,7 +232,7 @@ class Book:
                 self.clients.remove(client)
                 self._forget_stranger(client.tenant)
         doomed: list[Lease] = []
-        for tenant in [tenant for tenant, when in self.gone.items() if when + CLIENT_IDLE_MS <= clock]:
+        for tenant in [tenant for tenant, when in self.gone.items() if 0 <= when <= clock - CLIENT_IDLE_MS]:
             if any(client.tenant == tenant for client in self.clients):
                 self.gone[tenant] = clock
                 continue
@@ -261,12 +266,42 @@ class Book:
         for _, name in opened:
             del self.closed[name]
         for _, name in opened:
-            self.pass_on(name)
+            self.pass_on(name, may_defer=False)
         self.jobs.expire()
         self.marks = [mark for mark in self.marks if mark.until > clock]
         for lease in doomed:
             self.end_lease(lease, Reason.EXPIRED)
+        for tenant in sorted(filter(self.is_erasing, self.gone)):
+            self._erase(tenant)
         self.settle()
+
+    def _erase(self, tenant: int) -> None:
+        """End all that a deleted tenant has. When nothing is left, forget its history and start its last timer."""
+        leases = [lease for lease in self.leases if lease.client.tenant == tenant]
+        clients = [client for client in self.clients if client.tenant == tenant]
+        delays = sorted((until, name) for name, until in self.closed.items() if name[0] == tenant)
+        marks = [mark for mark in self.marks if mark.name[0] == tenant]
+        if not (leases or clients or delays or marks or self.jobs.names(tenant)):
+            self.diaries[tenant].erased = len(self.diaries[tenant].ended)
+            self.gone[tenant] = self.clock
+        # A lease ends when its own deadline, or that of one of its waiters or revoked holds, has its turn.
+        turns = [((lease.deadline, 0, *lease.client.known_as, lease.number), lease) for lease in leases]
+        turns += [((each.until, 1, *each.lease.client.known_as, each.seq), each.lease) for each in self.waiters
+                  if each not in self.over]  # fmt: skip
+        turns += [((each.revocation[1], 2, *each.lease.client.known_as, each.token), each.lease) for each in self.holds
+                  if each.revocation is not None and not each.key_type and each not in self.over]  # fmt: skip
+        for _, lease in sorted(turns, key=lambda turn: turn[0]):
+            if lease.client.tenant == tenant and not lease.dead:
+                self.end_lease(lease, lease.revoked or Reason.EXPIRED)
+        for client in clients:
+            client.seen += TTL_MS_MAX
+        for _, name in delays:
+            del self.closed[name]
+            self.pass_on(name)
+        for name in self.jobs.names(tenant):
+            self.jobs.forget(name)
+        self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
+        self.clients = [each for each in self.clients if each not in clients or any(x.client is each for x in leases)]
 
     def settle(self) -> None:
         """Free expired holds and waiters up to the limit for one entry."""
@@ -348,7 +383,7 @@ class Book:
 
     def remove_lease(self, lease: Lease) -> None:
         self.leases.remove(lease)
-        lease.client.seen = self.clock
+        lease.client.seen = max(lease.client.seen, self.clock)
 
     def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
         """Record why a lease ended, for at least 60 seconds. Old records are dropped when a new one is added."""
@@ -508,7 +543,7 @@ class Book:
             for waiter in sorted(ready, key=lambda waiter: (waiter.name[0], waiter.tree)):
                 self.pass_on(waiter.name)
         for name in self.free_names():
-            for claim in self.claims_for(name):
+            for claim in () if self.is_erasing(name[0]) else self.claims_for(name):
                 if self.is_void(claim):
                     self.end_ticket(claim, Reason.TIMED_OUT)
                 elif not self.has_room_for_claim(name, waits=True):
@@ -564,7 +599,7 @@ class Book:
         holder = self.holder_of(waiter.name) if name and reason == Reason.TIMED_OUT else ""
         self.tell(EventKind.ENDED, lease, waiter.seq, name, reason=reason, text=holder)
 
-    def pass_on(self, name: Name) -> None:
+    def pass_on(self, name: Name, may_defer: bool = True) -> None:
         """Grant the lock to as many live waiters at the head of the queue as fit."""
         self.free_since[name] = next(self.turns)
         while self.queue(name) and not self.is_closed(name):
@@ -581,6 +616,8 @@ class Book:
                     return
                 self.end_ticket(waiter, Reason.TIMED_OUT)
             elif not self.has_room_for_waiter(name[0]):
+                if may_defer and self.is_erasing(name[0]):
+                    return  # The next entry ends the waiter.
                 self._refuse_ticket(waiter)
             else:
                 self._grant_ticket(waiter, name)

@@ -131,13 +131,14 @@ class Reads:
         ]  # fmt: skip
 
     def _history(self, name: Name) -> list[object]:
+        diary = self._book.diaries[name[0]]
         return [
             [
                 end.hold.token, end.hold.mode, end.hold.lease.client.number, end.hold.caller, end.hold.waited_ms,
                 end.held_ms, max(self._book.wall_ms() - end.wall_ms, 0), end.reason, end.text, end.hold.last_token != 0,
                 end.metadata, "",
             ]
-            for end in sorted(self._book.diaries[name[0]].ended, key=lambda end: -end.hold.token)
+            for end in sorted(diary.ended[diary.erased :], key=lambda end: -end.hold.token)
             if end.hold.name == name
         ]  # fmt: skip
 

@@ -147,6 +147,8 @@ class Diary:
     waits: list[int] = field(default_factory=list)
     """The wait time of each grant."""
     ended: list[Ended] = field(default_factory=list)
+    erased: int = 0
+    """The number of ended holds that only the totals still count, because the tenant was deleted."""
     refusals: list[int] = field(default_factory=list)
     """The status of each rejection."""
     contention: list[tuple[int, str, int | None]] = field(default_factory=list)

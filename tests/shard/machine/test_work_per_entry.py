@@ -144,11 +144,11 @@ def test_offers_of_a_deleted_tenant_are_removed_with_bounded_work(cluster, one) 
     many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER, ttl=0)
     gone = Options(quota_share=QuotaShare(1, DELETED_VERSION, 0, 0, 0))
     cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=gone)])))
-    cluster.elapsed += limits.CLIENT_IDLE_MS
     cluster.entry()
     assert MANY - limits.STEPS_PER_ENTRY_MAX <= cluster.machine.counts()["held"] < MANY
     cluster.restart()
     work_off(cluster)
+    cluster.pass_time(limits.CLIENT_IDLE_MS)
     assert 1 not in cluster.machine.tenant_numbers()
     assert not any(cluster.machine._lock_table.locks_by_slot)
 

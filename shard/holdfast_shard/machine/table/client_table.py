@@ -8,11 +8,12 @@ from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, decoder
 from holdfast_common.protocol.levels import (
     CALL_COUNTS_LEVEL,
     CLIENTS_PER_SECOND_BITS,
+    ERASURE_LEVEL,
     FOREIGN_TENANTS_LEVEL,
     STAMP_CLOCK_LEVEL,
     TOKENS_PER_SECOND_BITS,
 )
-from holdfast_common.protocol.limits import SESSION_ID_BYTES
+from holdfast_common.protocol.limits import CLIENT_IDLE_MS, SESSION_ID_BYTES
 
 from .request_ids import RequestIndex
 from .retention import Retention
@@ -27,6 +28,8 @@ from .rows import (
 from .timers import NEVER, GroupTimers
 
 CLIENT_BUCKETS: Final = 256
+ERASING: Final = -CLIENT_IDLE_MS
+"""The ``last_active`` of a deleted tenant whose rows are being removed. It makes its timer due in every entry."""
 
 _decode_share: Final = decoder(QuotaShare)
 
@@ -129,7 +132,7 @@ class ClientTable:
         if tenant.is_deleted and tenant.timer_bucket is None:
             # Keep the deleted tenant's row while delayed messages can still arrive, so that they do not restart its
             # counters.
-            self.schedule_removal(tenant, self.clock)
+            self.schedule_removal(tenant, ERASING if self.level >= ERASURE_LEVEL else self.clock)
 
     def return_held_quota(self, tenant: Tenant, count: int) -> None:
         if tenant.allows_handovers and tenant.held > tenant.held_max:

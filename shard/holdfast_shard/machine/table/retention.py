@@ -43,6 +43,10 @@ class Retention:
         self.history_bytes -= account.history_bytes
         self.contention_bytes -= account.contention_bytes
 
+    def erase_history(self, account: Account) -> None:
+        self.history_bytes -= account.history_bytes
+        account.history, account.history_bytes = {}, 0
+
     @property
     def has_excess_history(self) -> bool:
         return self.history_bytes > limits.HISTORY_BYTES_MAX

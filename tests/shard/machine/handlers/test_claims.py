@@ -136,8 +136,9 @@ def test_deleted_tenant_cannot_claim_and_its_offers_are_removed(cluster: Cluster
     offer(one, "q/1", "q/2")
     one.acquire("q/1", ttl=100, lock_delay_ms=100)
     cluster.allow(held=0, version=DELETED_VERSION)
-    assert claim(one, "q/").status == Status.QUOTA_HELD
-    cluster.pass_time(100)
+    assert claim(one, "q/").status == Status.UNREGISTERED
+    while cluster.machine.has_backlog:
+        cluster.entry()
     cluster.pass_time(CLIENT_IDLE_MS)
     assert one.tenant not in cluster.machine.tenant_numbers()
     invariants.check(cluster.machine)

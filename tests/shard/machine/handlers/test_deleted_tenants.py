@@ -1,19 +1,34 @@
-"""A deleted tenant gets no new grants, keeps its locks until their deadlines, and eventually leaves no rows."""
+"""A deleted tenant gets no new grants and leaves no rows. Below level 11, its locks last until their deadlines."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import msgspec
 import pytest
 
+from holdfast_common.protocol import limits
 from holdfast_common.protocol.changes import DeleteTenant, SuspendTenant
-from holdfast_common.protocol.frames import DELETED_VERSION, EventKind, Kind, Options, QuotaShare, Status, encode
+from holdfast_common.protocol.frames import (
+    DELETED_VERSION,
+    EventKind,
+    Kind,
+    MarkKind,
+    Options,
+    QuotaShare,
+    Status,
+    encode,
+)
+from holdfast_common.protocol.levels import ERASURE_LEVEL
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
 from holdfast_common.protocol.messages import GroupRecord
+from holdfast_common.protocol.names import slot_of
 from holdfast_shard.machine import LockMachine, build_entry
 from holdfast_shard.machine.meta_state.quota_shares import Report
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.shard.machine.meta_driver import Meta, create
+from tests.shard.machine.move_driver import Group
 from tests.support.tenants import meta_of
 
 GROUP = GENESIS.group
@@ -33,6 +48,11 @@ def restored(cluster: Cluster) -> LockMachine:
     machine.restore(list(cluster.machine.export()))
     assert machine.rows_digest() == cluster.machine.rows_digest()
     return machine
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster(LockMachine(replace(GENESIS, level=ERASURE_LEVEL - 1)))
 
 
 @pytest.fixture
@@ -96,6 +116,41 @@ def test_late_message_does_not_reset_or_revive_deleted_tenant(cluster: Cluster, 
     assert TENANT not in cluster.machine.tenant_numbers()
 
 
+@pytest.mark.parametrize("steps", [2, 1000])
+def test_deleted_tenant_leaves_the_snapshot_before_any_deadline(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    group, day_ms = Group(), limits.TTL_MS_MAX
+    for tenant, name in ((1, "kept"), (TENANT, "secret")):
+        group.client(tenant).mark(f"{name}-exported", MarkKind.GATE)
+    assert group.export(slots=tuple(sorted([slot_of(1, "kept-exported"), slot_of(TENANT, "secret-exported")]))).slots
+    kept = group.one.acquire("kept", ttl=day_ms).token
+    for number in range(5):
+        client, name = group.client(TENANT), f"secret{number}"
+        client.release(f"{name}-ended", client.acquire(f"{name}-ended").token)
+        client.acquire(name, ttl=day_ms, lock_delay_ms=60_000, metadata=b"secret")
+        client.acquire(f"{name}-session", lease=client.open(bytes([number]) * 16, ttl=day_ms))
+        client.acquire("secret0", ttl=day_ms, wait=60_000)
+        client.mark(f"{name}-offer", MarkKind.OFFER)
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", steps)
+    monkeypatch.setattr(limits, "FREED_PER_ENTRY_MAX", steps)
+    delete(group)
+    for _ in range(100):
+        copy = restored(group)
+        group.entry()
+        copy.apply(*group.log[-1])
+        assert copy.rows_digest() == group.machine.rows_digest()
+        invariants.check_rows(group.machine)
+        if not group.machine.has_backlog:
+            break
+    snapshot = b"".join(group.machine.export())
+    assert (b"secret" in snapshot, b"kept-exported" in snapshot, group.machine.has_backlog) == (False, True, False)
+    assert group.one.check("kept", kept)
+    group.pass_time(CLIENT_IDLE_MS - 1)
+    assert group.machine.share_of(TENANT) == (0, 0, 0)
+    assert group.machine.has_tenant(TENANT), "a late quota share must not revive it"
+    group.pass_time(1)
+    assert not group.machine.has_tenant(TENANT)
+
+
 class World:
     """The meta group, one lock group, and the messages between them."""
 
@@ -155,6 +210,7 @@ def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
     world.meta.make(SuspendTenant("acme"))
     world.meta.make(DeleteTenant("acme"))
     world.carry()
+    world.locks.entry()
     world.locks.pass_time(CLIENT_IDLE_MS)
     assert tenant not in world.locks.machine.tenant_numbers()
     assert world.locks.client(tenant).number == 0

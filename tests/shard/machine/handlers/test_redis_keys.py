@@ -289,11 +289,10 @@ def test_deleting_a_tenant_ends_its_keys(cluster, one, monkeypatch) -> None:
     for name, ttl in zip("abc", (FOREVER, FOREVER, KEY_TTL_MS_MAX), strict=True):
         create(one, name, ttl=ttl)
     allot(cluster, DELETED_VERSION)
-    for _ in range(2):
-        cluster.elapsed += limits.CLIENT_IDLE_MS
+    while cluster.machine.has_backlog:
         cluster.entry()
         cluster.restart()
-    cluster.pass_time(0)
+    cluster.pass_time(limits.CLIENT_IDLE_MS)
     assert 1 not in cluster.machine.tenant_numbers()
     invariants.check_rows(cluster.machine)
 

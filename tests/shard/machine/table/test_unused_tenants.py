@@ -79,6 +79,8 @@ def test_only_tenants_with_new_operations_deadlines_or_shares_count_as_changed(c
     assert changed() == {1}
     allot(cluster, QuotaShare(3, DELETED_VERSION, 0, 0, 0))
     assert changed() == {3}
+    cluster.entry()
+    changed()
     cluster.pass_time(CLIENT_IDLE_MS)
     assert 3 in changed()
     assert not cluster.machine.has_tenant(3)
