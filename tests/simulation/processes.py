@@ -145,6 +145,9 @@ class Machine:
 class NodeMachine(Machine):
     """A node and its disk. ``on_start`` is called after a process has been constructed and before it listens."""
 
+    sweep_period_s = 0.0
+    """The interval between sweeps. Only ``test_sweeps`` sets it, because a real one is longer than any run."""
+
     def __init__(self, world: World, host: str, on_start: Callable[[NodeMachine], None]) -> None:
         """Create a machine with an empty disk."""
         super().__init__(world, host)
@@ -247,6 +250,7 @@ class NodeMachine(Machine):
             on_discard=_free_at_once,
             new_thread=lambda: SimThread(process),
             new_recorder=self.new_recorder,
+            sweep_period_s=self.sweep_period_s,
             memory=self.memory,
         )
         try:

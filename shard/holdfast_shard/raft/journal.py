@@ -112,6 +112,8 @@ class Journal:
         """The segments to delete, oldest first, each with the write number that must be durable before the deletion."""
         self._emptied_segment = 0
         """The oldest segment, while its live entries are being copied forward. Otherwise 0."""
+        self._discarded_segment = 0
+        """The highest segment that must be deleted however little garbage it has."""
         self._readers: dict[int, ReadFile] = {}
         """The segments from which `read_entry` has read."""
         # The following attributes are shared with the threads that sync.
@@ -401,6 +403,21 @@ class Journal:
 
     # Segments.
 
+    @property
+    def segment(self) -> int:
+        """The number of the current segment."""
+        return self._segment
+
+    def discard_segments(self, last: int) -> bool:
+        """Take a step towards deleting the segments up to `last`. Return whether they are gone.
+
+        Their live entries are copied into a new segment.
+        """
+        self._discarded_segment = last
+        self._collect_garbage()
+        self.append_filler()  # Only an append starts a new segment, and only a flush deletes an old one.
+        return not self._disk.exists(segment_name(last))
+
     def _must_rotate(self, length: int) -> bool:
         """Return whether a record that exceeds the size of the current segment must go to a new one, and prepare that.
 
@@ -467,10 +484,13 @@ class Journal:
         live_bytes = sum(run.size_bytes for log in self._groups.values() for run in log.runs)
         self._segment_bytes = min(max(live_bytes // SEGMENTS_KEPT, SMALL_SEGMENT_BYTES), self._segment_bytes_max)
         has_garbage = total_bytes > max(SEGMENTS_KEPT * self._segment_bytes, GARBAGE_FACTOR * live_bytes)
-        self._emptied_segment = next(iter(self._segment_sizes), 0) if has_garbage else 0
+        oldest = next(iter(self._segment_sizes), 0)
+        self._emptied_segment = oldest if has_garbage or oldest <= self._discarded_segment else 0
+        if self._segment <= self._discarded_segment:
+            self._segment_bytes = 0
 
     def relocate(self, bytes_max: int) -> None:
-        """Copy about `bytes_max` of live entries out of the oldest segment, if the journal has too much garbage."""
+        """Copy about `bytes_max` of live entries out of the oldest segment, if that segment must be emptied."""
         segment = self._emptied_segment
         if not segment:
             return
