@@ -262,7 +262,7 @@ def test_hosts_leave_the_template_and_keep_their_nodes(site: Site) -> None:
     with holding_on_every_interface(site) as held:
         tokens = held()
         for host in HOSTS:
-            site.on(host, *commands("docs/operations/upgrading.md", "Leave the template"))
+            site.on(host, *commands("docs/internals/older-data.md", "Leave the template"))
             assert re.findall(r"holdfast-node\S*", site.on(host, "ls /etc/systemd/system/*.wants")) == [
                 "holdfast-node.service"
             ]
