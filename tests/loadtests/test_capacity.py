@@ -211,6 +211,12 @@ def test_first_layout_is_the_cluster_that_the_manual_founds() -> None:
         assert re.findall(r"holdfast init .*--groups (\d+)", text) == [str(DEPLOYED.groups)]
 
 
+def test_deploy_page_runs_the_processes_of_the_best_layout_for_three_machines() -> None:
+    layout, _ = tables.planner_of(Results.load())._replace(groups=DEPLOYED.groups).fastest(REPLICAS)
+    counts = re.findall(r"`processes = (\d+)` under", (ROOT / "docs/operations/deploy.md").read_text())
+    assert list(map(int, counts)) == [layout.nodes, layout.routers]
+
+
 def bench_file(folder: Path, callers: float, router_us: float, nodes_us: float) -> str:
     cost = CpuCost(10.0, router_us, nodes_us, 10 + router_us + nodes_us)
     report = Report(
