@@ -110,7 +110,7 @@ def growth_table(planner: Planner) -> str:
     loads = [
         ("Deploy's", deployed, deployed.rate_of(DEPLOYED)),
         ("Deploy's, with more `processes`", deployed, deployed.fastest(REPLICAS)[1]),
-        *(("founded with more groups", new, rate) for rate in ONE_POOL_RATES),
+        *(("more machines and groups", new, rate) for rate in ONE_POOL_RATES),
     ]
     return _with_commands(loads, "cluster", ONE_POOL_COLUMNS)
 
@@ -124,7 +124,7 @@ def batch_table(planner: Planner) -> str:
 
 
 def group_table(planner: Planner) -> str:
-    """Return what one pool carries, by the groups that it was founded with and by its machines."""
+    """Return what one pool carries, by its groups and its machines."""
     rows = []
     for groups in GROUP_COUNTS:
         founded = planner._replace(groups=groups)
