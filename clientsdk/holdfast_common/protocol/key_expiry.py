@@ -54,7 +54,10 @@ OUTLIVES_TEXT: Final = (
     "a key that expires cannot create a key that outlives it: give the new key a shorter lifetime, or use an "
     "admin key that does not expire"
 )
-"""The meta group's reason for refusing a lifetime. It is part of the group's digest, so it never changes."""
+"""The meta group's reason for refusing a lifetime. Its reasons are part of its digest, so they never change."""
+LAST_PERMANENT_KEY_TEXT: Final = "the operator must keep one admin key that never expires: create another first"
+NO_ROOM_TEXT: Final = "revoke one"
+"""The advice that all of the meta group's refusals for too many keys contain."""
 
 
 def overlap_required(an_hour: str, at_once: str) -> InvalidArgument:

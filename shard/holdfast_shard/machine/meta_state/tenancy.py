@@ -37,7 +37,13 @@ from holdfast_common.protocol.changes import (
 )
 from holdfast_common.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
 from holdfast_common.protocol.frames import decoder
-from holdfast_common.protocol.key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
+from holdfast_common.protocol.key_expiry import (
+    LAST_PERMANENT_KEY_TEXT,
+    NO_EXPIRY,
+    NO_ROOM_TEXT,
+    KeyExpiry,
+    check_key_durations,
+)
 from holdfast_common.protocol.levels import PORTABLE_TEXT_LEVEL, SEPARATE_TENANTS_LEVEL, TENANTS_ROLE_LEVEL
 from holdfast_common.protocol.limits import (
     CHANGES_REMEMBERED_ALL_MAX,
@@ -533,9 +539,11 @@ class Tenancy:
 
     def _check_key_limits(self, tenant: Tenant) -> None:
         if len(tenant.keys) >= KEYS_PER_TENANT_MAX:
-            raise Conflict(f"tenant {tenant.id} has {KEYS_PER_TENANT_MAX} keys already: revoke one")
+            raise Conflict(f"tenant {tenant.id} has {KEYS_PER_TENANT_MAX} keys already: {NO_ROOM_TEXT}")
         if tenant.keys and self._extra_key_count >= KEYS_MAX - TENANTS_MAX:
-            raise Conflict("this cluster keeps no more keys beside each tenant's first: revoke one that is not used")
+            raise Conflict(
+                f"this cluster keeps no more keys beside each tenant's first: {NO_ROOM_TEXT} that is not used"
+            )
 
     def _check_prefix(self, actor: ApiKey | None, prefix: str) -> None:
         if actor is not None and not prefix.startswith(actor.prefix):
@@ -664,7 +672,7 @@ def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:
     if not admin_keys:
         raise Conflict("this is the operator's last admin key: create another first, or nobody rules any more")
     if all(each.expires_ms is not None for each in admin_keys):
-        raise Conflict("the operator must keep one admin key that never expires: create another first")
+        raise Conflict(LAST_PERMANENT_KEY_TEXT)
 
 
 def _new_response_retention() -> Retention[bytes]:

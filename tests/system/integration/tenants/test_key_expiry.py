@@ -13,10 +13,11 @@ import pytest
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.errors import Forbidden, Unauthenticated
+from holdfast.errors import Conflict, Forbidden, Unauthenticated
 from holdfast.v1 import locks_pb2
 from holdfast_cli.program import run_program
 from holdfast_common.protocol.admin.requests import KeyMade, RotateKey
+from holdfast_common.protocol.limits import KEYS_PER_TENANT_MAX
 from tests.router.grpc.calling import Api
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee]
@@ -149,6 +150,42 @@ async def test_refused_lifetime_says_who_can_extend_the_key(cluster: LocalCluste
         with pytest.raises(Forbidden, match="of this tenant or of the operator, can extend the key"):
             await expiring.rotate_key(own.key.id, overlap=0, expires=7200)
         assert (await expiring.rotate_key(own.key.id, overlap=0)).key.expires_ms == own.key.expires_ms
+
+
+class ClusterAtLevel10(LocalCluster):
+    def _create_node_process(self, number, name):
+        file = self.directory / name / "formation.json"
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"first_level": 10, "requires": 10}))
+        process = super()._create_node_process(number, name)
+        process.arguments.remove("--raise-level")
+        return process
+
+
+async def test_expiring_key_replaces_a_permanent_key_before_level_11() -> None:
+    with ClusterAtLevel10(shape=SHAPE) as cluster:
+        async with holdfast.admin.connect(cluster.url, cluster.operator_key) as operator:
+            with pytest.raises(Conflict, match="needs level 11"):
+                await operator.create_key("operator", role="tenants")
+            own = await operator.create_key("default", role="admin", expires=3600)
+            async with holdfast.admin.connect(cluster.url, own.api_key) as expiring:
+                new = await expiring.rotate_key(cluster.api_key, overlap=0)
+                assert own.key.expires_ms - 2000 < new.key.expires_ms <= own.key.expires_ms
+                assert {each.id for each in (await expiring.tenant()).keys} == {own.key.id, new.key.id}
+            assert (await operator.suspend_tenant("default", reason="unpaid")).state == "suspended"
+
+
+async def test_refused_rotation_without_a_lifetime_names_a_way_that_works(cluster: LocalCluster) -> None:
+    async with holdfast.admin.connect(cluster.url, cluster.operator_key) as operator:
+        temporary = await operator.create_key("operator", role="admin", expires=3600)
+        async with holdfast.admin.connect(cluster.url, temporary.api_key) as expiring:
+            with pytest.raises(Conflict, match=r"let the key rotate itself.*holdfast key recover"):
+                await expiring.rotate_key(cluster.operator_key, overlap=0)
+        first = (await operator.create_tenant("full")).api_key
+        for _ in range(KEYS_PER_TENANT_MAX - 1):
+            await operator.create_key("full")
+        with pytest.raises(Conflict, match="revoke one, or end the old key with an overlap of 0"):
+            await operator.rotate_key(first, overlap=60)
+        await operator.rotate_key(first, overlap=0)
 
 
 async def test_overlap_is_required_over_http_but_not_on_the_sdk_port(
