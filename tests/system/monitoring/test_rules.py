@@ -199,7 +199,15 @@ CASES = [
     ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="rate"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="forbidden"}': counter(0, 1)}),
-    ("TenantTimeouts", 180, 120, {"holdfast_tenant_timeouts_total": counter(0, 1)}),
+    (
+        "TenantTimeouts",
+        180,
+        120,
+        {
+            "holdfast_tenant_timeouts_total": counter(0, 1),
+            'holdfast_tenant_timeouts_total{waited_for="offer"}': counter(1, 1),
+        },
+    ),
     (
         "TenantLostLocks",
         0,

@@ -83,7 +83,11 @@ class TenantMetrics:
         counter("lock_seconds", lambda series: [(series.lock_ms / 1000, {})], "Total time for which locks were held")
         counter("holds_ended", _ended_samples, "Holds that have ended, by `reason`, such as `released` or `expired`")
         counter("quota_refusals", _refusal_samples, "Calls that groups rejected for good, by exceeded `quota`")
-        counter("timeouts", lambda series: [(series.failure_count("timeouts"), {})], "Acquires whose wait timed out")
+        counter(
+            "timeouts",
+            _timeout_samples,
+            "Acquires whose wait timed out. For a claim by prefix, `waited_for` is `offer`",
+        )
         counter(
             "acquires_failed", _failure_samples, "Acquires of a held lock that failed without a timeout, by `reason`"
         )
@@ -103,6 +107,13 @@ def _ended_samples(series: TenantSeries) -> Iterator[tuple[float, dict[str, str]
 def _refusal_samples(series: TenantSeries) -> Iterator[tuple[float, dict[str, str]]]:
     yield from ((count, {"quota": quota}) for quota, count in zip(GROUP_REFUSALS, series.refusals, strict=True))
     yield from ((series.failure_count(limit), {"quota": limit}) for limit in LIMIT_REFUSALS)
+
+
+def _timeout_samples(series: TenantSeries) -> Iterable[tuple[float, dict[str, str]]]:
+    """Yield the timeouts of idle workers separately, so that alerts can ignore them."""
+    yield series.failure_count("timeouts") - series.offer_timeouts, {}
+    if series.offer_timeouts:
+        yield series.offer_timeouts, {"waited_for": "offer"}
 
 
 def _failure_samples(series: TenantSeries) -> Iterator[tuple[float, dict[str, str]]]:

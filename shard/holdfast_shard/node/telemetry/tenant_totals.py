@@ -29,6 +29,7 @@ class TenantSeries:
         self.ends = [0] * len(Reason)
         self.refusals = [0] * len(GROUP_REFUSALS)
         self.failures = [0] * len(FAILURES)
+        self.offer_timeouts = 0
 
     def failure_count(self, name: str) -> int:
         return self.failures[FAILURES.index(name)]
@@ -66,6 +67,7 @@ class _Reading(NamedTuple):
     applied_index: int
     totals: Totals
     failures: Failures
+    offer_timeouts: int
 
 
 _Increase = tuple[int, _Reading, _Reading]
@@ -113,7 +115,8 @@ class _GroupCollector:
 
     def _read(self, tenant: int, activity: int) -> _Reading:
         machine = self._machine
-        return _Reading(activity, machine.applied_index, machine.totals_of(tenant), machine.failures_of(tenant))
+        totals, failures = machine.totals_of(tenant), machine.failures_of(tenant)
+        return _Reading(activity, machine.applied_index, totals, failures, machine.offer_timeouts_of(tenant))
 
     def collect_all(self) -> None:
         for _ in self.collect():
@@ -137,7 +140,7 @@ class _GroupCollector:
         activity, readings, index = machine.activity(), self._readings, machine.applied_index
         for tenant in readings.keys() - activity.keys():
             del readings[tenant]
-        unread = _Reading(0, 0, machine.totals_of(0), Failures())
+        unread = _Reading(0, 0, machine.totals_of(0), Failures(), 0)
         changed = [tenant for tenant, value in activity.items() if value != readings.get(tenant, unread).activity]
         for tenant in sorted(changed, key=lambda tenant: readings.get(tenant, unread).applied_index):
             before = readings.get(tenant, unread)
@@ -156,6 +159,7 @@ class _GroupCollector:
                 sink(tenant).add_totals(before.totals, current.totals)
             if current.failures != before.failures:
                 sink(tenant).add_failures(before.failures, current.failures)
+                sink(tenant).offer_timeouts += current.offer_timeouts - before.offer_timeouts
 
     def _collect_handovers(self) -> None:
         previous, by_tenant = self._last_handovers, self._handovers.by_tenant

@@ -95,3 +95,14 @@ async def test_handover_time_starts_at_arrival_of_release(node: Node) -> None:
     leader.service.run_turn(0.0)
     leader.commit()
     assert await node.scrape("handover_seconds_sum") == await node.scrape("handover_seconds_sum") == {"one": 0.25}
+
+
+async def test_timeout_of_a_claim_by_prefix_has_its_own_series(node: Node) -> None:
+    node.group.client().op(Kind.ACQUIRE, "a")
+    for kind, name in ((Kind.ACQUIRE, "a"), (Kind.CLAIM, "q/"), (Kind.CLAIM, "q/")):
+        node.group.client().op(kind, name, wait=100)
+        node.group.pass_time(100)
+        node.metrics.collect()
+    families = text_string_to_metric_families((await asyncio.to_thread(node.instruments.exposition)).decode())
+    (timeouts,) = (family for family in families if family.name == "holdfast_tenant_timeouts")
+    assert {each.labels.get("waited_for", ""): each.value for each in timeouts.samples} == {"": 1, "offer": 2}
