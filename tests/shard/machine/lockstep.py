@@ -25,6 +25,7 @@ from holdfast_common.protocol.frames import (
     NONCE_BYTES,
     REGISTRATION_INDEX,
     SDK_HELD,
+    EventKind,
     HoldsView,
     Kind,
     Options,
@@ -407,7 +408,8 @@ class World:
         # Use real time, because the group clock may pause but must never run faster.
         self.beliefs.told(self.real_ms, frames, answers, result.events, self.reference.level)
         for belief in self.beliefs.living(self.real_ms):
-            assert self._is_held(belief) or self._is_erased(belief.tenant), f"somebody still counts on {belief}"
+            is_safe = self._is_held(belief) or self._is_never_granted(belief, frames, answers, result)
+            assert is_safe, f"somebody still counts on {belief}"
         return answers
 
     def _agree(
@@ -429,9 +431,24 @@ class World:
         is_owned = self.machine.has_name(belief.tenant, slot_of(belief.tenant, belief.name), belief.name)
         return is_owned and answers.statuses in (bytes([Status.OK]), bytes([Status.MOVED]))
 
-    def _is_erased(self, tenant: int) -> bool:
-        """Return whether the group may have dropped the tenant's locks, because it can never grant them again."""
-        return self.reference.level >= 11 and tenant in self.reference.gone and not any(self.machine.share_of(tenant))
+    def _is_never_granted(
+        self, belief: Belief, frames: list[list[Stamped]], answers: list[list[list[Answer]]], result: EntryResult
+    ) -> bool:
+        """Return whether an erased lock is out of reach: this entry has granted its tenant nothing, no late quota share
+        can revive the tenant, and the group that has the name knows of the deletion."""
+        tenant = belief.tenant
+        granted = [event for event in result.events if (event.tenant, event.kind) == (tenant, EventKind.GRANTED)]
+        accepted = [
+            kind
+            for stamps, parts in zip(frames, answers, strict=True)
+            for stamp, part in zip(stamps, parts, strict=True)
+            for kind, answer in zip(stamp.batch.kinds, part, strict=True)
+            if (stamp.tenant, answer[0]) == (tenant, Status.OK)
+        ]
+        is_deleted = self.machine._lock_table.quota_share(tenant).version == DELETED_VERSION
+        is_here = self.machine.has_name(tenant, slot_of(tenant, belief.name), belief.name)
+        is_known = is_deleted and (is_here or tenant in self.other_group.deleted)
+        return self.reference.level >= 11 and is_known and not granted and not accepted
 
     def _holds_of(self, tenant: int, client: int, lease: int) -> HoldsView:
         body = section(client, 0, [Op(Kind.HOLDS, lease=lease)])

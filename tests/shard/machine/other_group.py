@@ -5,7 +5,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from holdfast_common.protocol.limits import REQUEST_ID_MS, SLOTS
-from holdfast_shard.machine.move_records import ImportNames, ImportSlots, MovedCounter, MovedRequest, MovedRow
+from holdfast_shard.machine.move_records import (
+    ImportNames,
+    ImportSlots,
+    MovedCounter,
+    MovedDeletion,
+    MovedRequest,
+    MovedRow,
+)
 from holdfast_shard.machine.table.ownership import key_of
 from tests.shard.machine.reference_moves import OTHER_GROUP
 
@@ -16,6 +23,8 @@ class OtherGroup:
     def __init__(self) -> None:
         self.exports: list[tuple[ImportSlots, int]] = []
         """The exports with the rows that have not returned yet, each with its time on the machine's clock."""
+        self.deleted: set[int] = set()
+        """The tenants of whose deletion this group knows. It learns of that only from an export."""
         self._slots: set[int] = set()
         self._stragglers: set[int] = set()
 
@@ -24,6 +33,7 @@ class OtherGroup:
 
     def take(self, export: ImportSlots, clock: int) -> None:
         self.exports.append((export, clock))
+        self.deleted.update(row.tenant for row in export.rows if isinstance(row, MovedDeletion))
         self._slots.update(export.slots)
         if isinstance(export, ImportNames):
             groups = {key: group for keys in export.left_behind.values() for key, group in keys.items()}
@@ -48,6 +58,7 @@ class OtherGroup:
                 followers.setdefault(key % SLOTS, []).append(key)
         self._slots, self._stragglers = set(), staying
         rows = [row for export, since in self.exports for row in _aged(export, clock - since) if self._leaves(row)]
+        rows.sort(key=lambda row: not isinstance(row, MovedDeletion))  # An export begins with its deletions.
         stamp = max((export.stamp for export, _ in self.exports), default=0)
         remaining = ((each, [row for row in each.rows if not self._leaves(row)], at) for each, at in self.exports)
         self.exports = [(replace(export, rows=tuple(kept)), since) for export, kept, since in remaining if kept]
@@ -55,7 +66,8 @@ class OtherGroup:
         return _ahead_by(replace(step, left_behind=left_behind, followers=followers), ahead)
 
     def _leaves(self, row: MovedRow) -> bool:
-        return isinstance(row, MovedCounter | MovedRequest) or key_of(row.tenant, row.name) not in self._stragglers
+        is_nameless = isinstance(row, MovedCounter | MovedDeletion | MovedRequest)
+        return is_nameless or key_of(row.tenant, row.name) not in self._stragglers
 
 
 def _aged(export: ImportSlots, elapsed_ms: int) -> list[MovedRow]:

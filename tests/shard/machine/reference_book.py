@@ -283,7 +283,7 @@ class Book:
         marks = [mark for mark in self.marks if mark.name[0] == tenant]
         if not (leases or clients or delays or marks or self.jobs.names(tenant)):
             self.diaries[tenant].erased = len(self.diaries[tenant].ended)
-            self.gone[tenant] = self.clock
+            self.gone[tenant] = self.clock + TTL_MS_MAX
         # A lease ends when its own deadline, or that of one of its waiters or revoked holds, has its turn.
         turns = [((lease.deadline, 0, *lease.client.known_as, lease.number), lease) for lease in leases]
         turns += [((each.until, 1, *each.lease.client.known_as, each.seq), each.lease) for each in self.waiters

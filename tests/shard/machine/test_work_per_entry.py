@@ -148,7 +148,7 @@ def test_offers_of_a_deleted_tenant_are_removed_with_bounded_work(cluster, one) 
     assert MANY - limits.STEPS_PER_ENTRY_MAX <= cluster.machine.counts()["held"] < MANY
     cluster.restart()
     work_off(cluster)
-    cluster.pass_time(limits.CLIENT_IDLE_MS)
+    cluster.pass_time(limits.TTL_MS_MAX + limits.CLIENT_IDLE_MS)
     assert 1 not in cluster.machine.tenant_numbers()
     assert not any(cluster.machine._lock_table.locks_by_slot)
 

@@ -107,7 +107,7 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
     if rng.random() < 0.3:
         # In long entries, operations encounter names that have become free but have not been granted yet.
         steps = [replace(step, closes=False) if isinstance(step, Do) else step for step in steps]
-    return [*steps, Delete(1), *[Pass(600_000)] * 3] if leaning.deleted else steps
+    return [*steps, Delete(1), *[Pass(600_000)] * 3, Pass(86_400_000)] if leaning.deleted else steps
 
 
 def moving_trace(rng: Random, length: int) -> list[Step]:

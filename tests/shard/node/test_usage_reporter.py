@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from holdfast_common.protocol.frames import DELETED_VERSION, Kind, Options, QuotaShare, Status
-from holdfast_common.protocol.limits import CLIENT_IDLE_MS
+from holdfast_common.protocol.limits import TTL_MS_MAX
 from holdfast_shard.machine import Genesis, LockMachine
 from holdfast_shard.machine.meta_state.quota_shares import Report, Usage
 from holdfast_shard.node.quotas import DEMAND_TTL_S, REPEAT_S, REPORT_GAP_S, SCAN_S, SWEPT_PER_SCAN, UsageReporter
@@ -146,7 +146,7 @@ async def test_deleted_tenant_is_confirmed_and_then_forgotten(reporting: Reporti
     reporting.cluster.pass_time(1000)
     assert await reporting.scan() == [use(2, 0, version=DELETED_VERSION)]
     for _ in range(3):
-        reporting.cluster.pass_time(CLIENT_IDLE_MS)
+        reporting.cluster.pass_time(TTL_MS_MAX)
     assert await reporting.scan() == []
     (group,) = reporting.reporter._groups.values()
     assert not group._reported

@@ -9,8 +9,14 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from holdfast_common.protocol import limits
-from holdfast_common.protocol.frames import encode
-from holdfast_common.protocol.levels import JOB_RUNS_LEVEL, RUN_TIMES_LEVEL, STAMP_MAX, TOKENS_PER_SECOND_BITS
+from holdfast_common.protocol.frames import DELETED_VERSION, QuotaShare, encode
+from holdfast_common.protocol.levels import (
+    ERASURE_LEVEL,
+    JOB_RUNS_LEVEL,
+    RUN_TIMES_LEVEL,
+    STAMP_MAX,
+    TOKENS_PER_SECOND_BITS,
+)
 from holdfast_shard.machine.handlers.redis_keys import RedisKeys
 from holdfast_shard.machine.handlers.responses import name_error
 from holdfast_shard.machine.meta_state.quota_shares import version_after_move
@@ -19,6 +25,7 @@ from holdfast_shard.machine.move_records import (
     ImportSlots,
     MovedCheckpoint,
     MovedCounter,
+    MovedDeletion,
     MovedHashedRequest,
     MovedJob,
     MovedKey,
@@ -142,12 +149,13 @@ class Transfer:
         ``staying`` has the slots, each with the keys that do not leave. ``entry_bytes`` is what the caller will add for
         each. The limit applies to the whole step, because nothing could bring back names whose import is too large.
         """
-        restored, counters = self._lock_table.restore_guards, self._export_counters(self.tenants_in(staying))
+        restored, tenants = self._lock_table.restore_guards, self.tenants_in(staying)
+        tenant_rows: list[MovedRow] = [*self._export_deletions(tenants), *self._export_counters(tenants)]
         empty = replace(
             empty, stamp=self._current_stamp(), gate_floor=restored.gate_floor, window_floor=restored.window_floor
         )
         bytes_max = limits.MOVE_BYTES_MAX - len(encode(replace(empty, slots=tuple(staying)))) - _ARRAY_HEAD_BYTES
-        bytes_max = bytes_left = bytes_max - len(encode(counters))
+        bytes_max = bytes_left = bytes_max - len(encode(tenant_rows))
         slots: list[int] = []
         marks: list[tuple[int, MovedMark]] = []
         keys: list[MovedKey] = []
@@ -167,7 +175,7 @@ class Transfer:
             requests += slot_requests
         marks.sort(key=lambda pair: (pair[1].tenant, pair[0]))
         requests.sort(key=lambda row: (-row.age_ms, row.tenant, row.key))
-        rows = (*counters, *(row for _, row in marks), *keys, *requests)
+        rows = (*tenant_rows, *(row for _, row in marks), *keys, *requests)
         return replace(empty, slots=tuple(slots), rows=rows) if slots else empty
 
     def tenants_in(self, slots: Iterable[int]) -> Collection[int]:
@@ -181,6 +189,13 @@ class Transfer:
         """Return the timestamp that corresponds to the group clock, or 0 if no leader has written one."""
         lock_table = self._lock_table
         return min(lock_table.wall_ms() // 1000, STAMP_MAX) if lock_table.stamp else 0
+
+    def _export_deletions(self, numbers: Collection[int]) -> list[MovedDeletion]:
+        """Return the deleted tenants. Their erased locks look free, and the target may not know of the deletion yet."""
+        if self._lock_table.level < ERASURE_LEVEL:
+            return []
+        deleted = (number for number, tenant in self._lock_table.tenants.items() if tenant.is_deleted)
+        return [MovedDeletion(number) for number in sorted(deleted) if number in numbers]
 
     def _export_counters(self, numbers: Collection[int]) -> list[MovedCounter]:
         """Return the token counters that the group's timestamp does not cover."""
@@ -292,12 +307,16 @@ class Transfer:
             self._lock_table.restore_guards = replace(old, gate_floor=gate_floor, window_floor=window_floor)
 
     def _import_row(self, row: MovedRow) -> None:
-        """Add a moved token counter, request id, Redis key or mark, with its times on this group's clock."""
+        """Add a moved deletion, token counter, request id, Redis key or mark, with its times on this group's clock."""
         lock_table, clock = self._lock_table, self._lock_table.clock
         tenant = lock_table.tenant(row.tenant)
         if tenant.is_deleted:
             return
-        if isinstance(row, MovedCounter):
+        if isinstance(row, MovedDeletion):
+            lock_table.apply_allotment(
+                QuotaShare(row.tenant, DELETED_VERSION, 0, 0, 0, 0, 0, 0), allows_handovers=False
+            )
+        elif isinstance(row, MovedCounter):
             tenant.last_token = max(tenant.last_token, row.last_token)
         elif isinstance(row, MovedRequest):
             recorded_at = clock - row.age_ms
@@ -337,7 +356,7 @@ def has_valid_rows(step: ImportSlots) -> bool:
     marks = [row for row in step.rows if isinstance(row, MovedMark)]
     keys = [row for row in step.rows if isinstance(row, MovedKey)]
     return (
-        all(isinstance(row, MovedCounter) or row.slot in slots for row in step.rows)
+        all(isinstance(row, MovedCounter | MovedDeletion) or row.slot in slots for row in step.rows)
         and not any(name_error(row.name) for row in marks)
         and not any(name_error(row.name) for row in keys)
         and len({(row.tenant, row.name) for row in keys}) == len(keys)

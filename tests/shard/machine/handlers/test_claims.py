@@ -139,7 +139,7 @@ def test_deleted_tenant_cannot_claim_and_its_offers_are_removed(cluster: Cluster
     assert claim(one, "q/").status == Status.UNREGISTERED
     while cluster.machine.has_backlog:
         cluster.entry()
-    cluster.pass_time(CLIENT_IDLE_MS)
+    cluster.pass_time(limits.TTL_MS_MAX + CLIENT_IDLE_MS)
     assert one.tenant not in cluster.machine.tenant_numbers()
     invariants.check(cluster.machine)
 

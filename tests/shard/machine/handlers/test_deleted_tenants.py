@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -25,10 +26,12 @@ from holdfast_common.protocol.messages import GroupRecord
 from holdfast_common.protocol.names import slot_of
 from holdfast_shard.machine import LockMachine, build_entry
 from holdfast_shard.machine.meta_state.quota_shares import Report
+from holdfast_shard.machine.move_records import ExportNames, ExportSlots
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
+from tests.shard.machine.key_driver import create as create_key
 from tests.shard.machine.meta_driver import Meta, create
-from tests.shard.machine.move_driver import Group
+from tests.shard.machine.move_driver import NAME, SLOT, Group
 from tests.support.tenants import meta_of
 
 GROUP = GENESIS.group
@@ -144,11 +147,42 @@ def test_deleted_tenant_leaves_the_snapshot_before_any_deadline(steps: int, monk
     snapshot = b"".join(group.machine.export())
     assert (b"secret" in snapshot, b"kept-exported" in snapshot, group.machine.has_backlog) == (False, True, False)
     assert group.one.check("kept", kept)
-    group.pass_time(CLIENT_IDLE_MS - 1)
+    group.pass_time(day_ms + CLIENT_IDLE_MS - 1)
     assert group.machine.share_of(TENANT) == (0, 0, 0)
     assert group.machine.has_tenant(TENANT), "a late quota share must not revive it"
     group.pass_time(1)
     assert not group.machine.has_tenant(TENANT)
+
+
+def erase(group: Group) -> None:
+    delete(group, 1)
+    while group.machine.has_backlog:
+        group.entry()
+
+
+@pytest.mark.parametrize("splits", [False, True])
+def test_erased_lock_is_not_granted_by_groups_that_have_missed_the_deletion(splits: bool) -> None:
+    groups = [Group(), Group(slots=()), Group(slots=())]
+    assert groups[0].one.acquire(NAME, ttl=limits.TTL_MS_MAX).status == Status.OK
+    erase(groups[0])
+    groups[0].pass_time(limits.TTL_MS_MAX - 1)
+    for move, (source, target) in enumerate(pairwise(groups), start=1):
+        step = ExportNames(move, (SLOT,), move, move + 1) if splits else ExportSlots(move, (SLOT,))
+        assert (source.step(step), target.step(source.machine.exported)) == (Status.OK, Status.OK)
+        tell(target, QuotaShare(1, 9, 100, 100, 100))
+        assert target.machine.owns(SLOT)
+        assert target.one.acquire(NAME).status == Status.UNREGISTERED
+
+
+def test_export_that_loses_a_key_before_its_import_carries_the_deletion() -> None:
+    source, target = Group(), Group(slots=(), level=ERASURE_LEVEL - 1)
+    assert create_key(source.one, NAME).status == Status.OK
+    assert source.export().slots
+    erase(source)
+    assert target.step(source.machine.exported) == Status.INVALID, "a later export would not carry the deletion"
+    target.control(level=ERASURE_LEVEL)
+    assert target.step(source.machine.exported) == Status.OK
+    assert create_key(target.one, NAME).status == Status.UNREGISTERED
 
 
 class World:
@@ -195,7 +229,7 @@ def test_created_and_deleted_tenants_leave_no_rows() -> None:
         assert list(world.meta.machine.quota_shares.unconfirmed_shares(GROUP)) == []
     world.locks.pass_time(1000)
     world.locks.pass_time(CLIENT_IDLE_MS)
-    world.locks.pass_time(CLIENT_IDLE_MS)
+    world.locks.pass_time(limits.TTL_MS_MAX + CLIENT_IDLE_MS)
     tenants, shares, snapshot = world.rows()
     assert (tenants, shares) == (before[0] - 2, before[1])
     assert snapshot < before[2] + 64
@@ -211,7 +245,7 @@ def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
     world.meta.make(DeleteTenant("acme"))
     world.carry()
     world.locks.entry()
-    world.locks.pass_time(CLIENT_IDLE_MS)
+    world.locks.pass_time(limits.TTL_MS_MAX + CLIENT_IDLE_MS)
     assert tenant not in world.locks.machine.tenant_numbers()
     assert world.locks.client(tenant).number == 0
     tell(world.locks, QuotaShare(tenant, 1, 9, 9, 9))
@@ -219,6 +253,6 @@ def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
     world.report(set(world.locks.machine.tenant_numbers()))
     world.carry()
     for _ in range(2):
-        world.locks.pass_time(CLIENT_IDLE_MS)
+        world.locks.pass_time(limits.TTL_MS_MAX + CLIENT_IDLE_MS)
     assert tenant not in world.locks.machine.tenant_numbers()
     assert list(world.meta.machine.quota_shares.unconfirmed_shares(GROUP)) == []

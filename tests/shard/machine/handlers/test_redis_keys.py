@@ -292,7 +292,7 @@ def test_deleting_a_tenant_ends_its_keys(cluster, one, monkeypatch) -> None:
     while cluster.machine.has_backlog:
         cluster.entry()
         cluster.restart()
-    cluster.pass_time(limits.CLIENT_IDLE_MS)
+    cluster.pass_time(limits.TTL_MS_MAX + limits.CLIENT_IDLE_MS)
     assert 1 not in cluster.machine.tenant_numbers()
     invariants.check_rows(cluster.machine)
 

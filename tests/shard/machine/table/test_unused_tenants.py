@@ -81,6 +81,6 @@ def test_only_tenants_with_new_operations_deadlines_or_shares_count_as_changed(c
     assert changed() == {3}
     cluster.entry()
     changed()
-    cluster.pass_time(CLIENT_IDLE_MS)
+    cluster.pass_time(TTL_MS_MAX + CLIENT_IDLE_MS)
     assert 3 in changed()
     assert not cluster.machine.has_tenant(3)
