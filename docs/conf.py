@@ -24,7 +24,7 @@ from holdfast_common.protocol import errors, frames, process_info
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from docs.generate import commands
+from docs.generate.pages import complete
 
 project = html_title = "Holdfast"
 root_doc = "README"
@@ -78,10 +78,9 @@ def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] = "---\norphan: true\nno-search: true\n---\n" + source[0]
 
 
-def add_commands(app: Sphinx, page: str, source: list[str]) -> None:
-    """Append the help texts to the command reference."""
-    if page == "docs/reference/cli":
-        source[0] += "\n" + commands.render()
+def add_generated_tables(app: Sphinx, page: str, source: list[str]) -> None:
+    """Insert the settings, the metrics and the help texts into their pages."""
+    source[0] = complete(source[0])
 
 
 def add_start_page(app: Sphinx, error: Exception | None) -> None:
@@ -112,5 +111,5 @@ def setup(app: Sphinx) -> None:
     restore_modules()
     app.connect("autodoc-before-process-signature", show_real_signature)
     app.connect("source-read", add_navigation)
-    app.connect("source-read", add_commands)
+    app.connect("source-read", add_generated_tables)
     app.connect("build-finished", add_start_page)

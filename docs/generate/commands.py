@@ -1,4 +1,4 @@
-"""Format the commands' help texts as Markdown, which ``docs/conf.py`` appends to ``docs/reference/cli.md``."""
+"""Format the commands' help texts as the last section of ``docs/reference/cli.md``."""
 
 from __future__ import annotations
 

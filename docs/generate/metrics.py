@@ -1,4 +1,4 @@
-"""Write the tables of ``docs/reference/metrics.md``: ``python -m docs.generate.metrics``.
+"""Format the metrics as the tables of ``docs/reference/metrics.md``.
 
 The generator runs the code that creates each component's instruments, and records their names and descriptions. It
 reads no values, so mocks can stand in for the running servers.
@@ -7,9 +7,7 @@ reads no values, so mocks can stand in for the running servers.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import MagicMock, patch
 
@@ -18,8 +16,6 @@ from holdfast_agent.telemetry import AgentMetrics
 from holdfast_common.servers.telemetry.metrics import Instruments
 from holdfast_router.process import Router
 from holdfast_shard.node.telemetry.metrics import NodeMetrics
-
-PAGE = Path(__file__).parents[1] / "reference" / "metrics.md"
 
 
 class Metric(NamedTuple):
@@ -70,20 +66,14 @@ def metrics_by_component() -> dict[str, set[Metric]]:
         "router": router - common,
         "node": node - common,
         "agent": agent - common,
-        "sdk": sdk_metrics(),
+        "SDK": sdk_metrics(),
     }
 
 
-def render() -> str:
-    """Return the page with a current table after each ``<!-- generated: COMPONENT -->``."""
-    page = PAGE.read_text()
-    for component, metrics in metrics_by_component().items():
-        marker = f"<!-- generated: {component} -->\n\n"
-        before, after = re.split(rf"{marker}(?:\|.*\n)*", page)
-        rows = "".join(f"| `{name}` | {kind} | {description} |\n" for name, kind, description in sorted(metrics))
-        page = f"{before}{marker}| metric | type | description |\n|---|---|---|\n{rows}{after}"
-    return page
-
-
-if __name__ == "__main__":
-    PAGE.write_text(render())
+def tables() -> dict[str, str]:
+    """Return a table of each component's metrics."""
+    return {
+        f"{component} metrics": "| metric | type | description |\n|---|---|---|\n"
+        + "".join(f"| `{name}` | {kind} | {description} |\n" for name, kind, description in sorted(metrics))
+        for component, metrics in metrics_by_component().items()
+    }

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from docs.generate.pages import complete
 from holdfast_common.servers.settings import SERVERS, SETTINGS, SettingError, configure, settings_of
 
 from ...system.integration.running import holdfast
@@ -182,14 +183,15 @@ def test_example_config_in_docs_is_valid(file: Path) -> None:
 
 
 def test_docs_list_every_setting() -> None:
-    variables = {}
+    page = complete(PAGE.read_text())
+    sections = {text.split()[0].lower(): text for text in page.split("\n## ")[1:]}
     for server in SERVERS:
+        rows = (sections["common"] + sections[server]).splitlines()
         for setting in settings_of(server):
-            variables.setdefault((setting.name, setting.help_of(server)), []).append(f"`{setting.variable_of(server)}`")
-    common_first = sorted(variables.items(), key=lambda item: len(item[1]) == 1)
-    rows = [f"| `{name}` | {', '.join(names)} | {text} |" for (name, text), names in common_first]
-    written = [line for line in PAGE.read_text().splitlines() if line.startswith("| `")]
-    assert written == rows, "\n".join(["", *rows])
+            (row,) = (
+                row for row in rows if row.startswith(f"| `{setting.name}` |") and setting.variable_of(server) in row
+            )
+            assert row.endswith(f"| {setting.help_of(server)} |")
     names = [(server, setting.name) for setting in SETTINGS for server in setting.servers]
     assert len(names) == len(set(names))
 

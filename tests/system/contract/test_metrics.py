@@ -21,7 +21,7 @@ async def metrics(cluster: LocalCluster) -> dict[tuple[str, frozenset[tuple[str,
         answer = await operator.get("/metrics")
     assert answer.status_code == 200, answer.text
     assert answer.headers["content-type"].startswith("text/plain")
-    assert undocumented_metrics(answer.text) == []
+    assert await asyncio.to_thread(undocumented_metrics, answer.text) == []
     families = text_string_to_metric_families(answer.text)
     return {(one.name, frozenset(one.labels.items())): one.value for family in families for one in family.samples}
 

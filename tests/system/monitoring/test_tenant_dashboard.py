@@ -26,11 +26,12 @@ from holdfast import HoldfastError
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.server_process import ServerProcess
 from loadtests.harness.leaders import leader_of
+from tests.support.metrics_page import published_page
 from tests.support.optional import needs
 from tests.support.ports import free_ports
 from tests.system.integration.running import holdfast as command
 
-from .shipped import DOCS, MONITORING, output_of
+from .shipped import MONITORING, output_of
 from .watched import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool")]
@@ -141,7 +142,7 @@ def test_every_panel_has_data_and_counts_two_targets_once(shop: Shop) -> None:
 
 
 def test_page_passes_promtool_and_is_documented(shop: Shop) -> None:
-    page, documented = shop.page(shop.targets[0]), (DOCS / "reference" / "metrics.md").read_text()
+    page, documented = shop.page(shop.targets[0]), published_page()
     output_of("promtool", "check", "metrics", given=page)
     assert [name for name in re.findall(r"# TYPE (\w+)", page) if f"`{name}`" not in documented] == []
 

@@ -73,8 +73,8 @@ def test_files_and_modules_named_in_docs_exist() -> None:
                 continue
             if ROOT / "clientsdk" / "languages" in page.parents or has_path(there, code):
                 continue  # In other languages, 'holdfast' is not the Python package; holdfast.go is a file.
-            if f'"{code}"' in source or (code.startswith("holdfast.client.") and page.name == "metrics.md"):
-                continue  # The name of a span attribute or an SDK metric looks like a module.
+            if f'"{code}"' in source:
+                continue  # The name of a span attribute looks like a module.
             for module in re.findall(
                 r"(?<!/vnd\.)\bholdfast(?:_agent|_cli|_common|_router|_shard)?(?:\.[a-z_]\w*)+", code
             ):

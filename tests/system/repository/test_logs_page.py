@@ -1,18 +1,13 @@
-"""The references of metrics and log messages agree with the code."""
+"""The reference of log messages agrees with the code."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-from docs.generate import metrics
 from tests.support.sources import PRODUCT
 
 ROOT = Path(__file__).parents[3]
-
-
-def test_metrics_page_is_current() -> None:
-    assert metrics.PAGE.read_text() == metrics.render(), "run python -m docs.generate.metrics"
 
 
 def test_documented_log_messages_exist() -> None:
