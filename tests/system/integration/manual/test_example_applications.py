@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -148,3 +149,65 @@ def test_django_view_loses_no_concurrent_update(
         late = http.post("/accounts/7/deposit/10")
         assert (late.status_code, late.json()) == (503, {"error": "TokenTooOld"})
     assert sql("SELECT balance FROM bank_account") == "300"
+
+
+@pytest.mark.guarantee
+def test_partitions_follow_workers_that_join_leave_and_die(
+    service: LocalCluster, settings: dict[str, str], tmp_path: Path, cleanup: ExitStack
+) -> None:
+    example = runpy.run_path(str(EXAMPLES / "partition_worker.py"))
+    client = cleanup.enter_context(holdfast.sync.connect(service.url, service.api_key))
+    log = tmp_path / "log"
+    output = cleanup.enter_context(log.open("ab"))  # All workers append, so the lines are in the order of the work.
+    workers: dict[str, subprocess.Popen[bytes]] = {}
+
+    def join(name: str, ttl_s: int) -> None:
+        assert f"python partition_worker.py {name}" in (EXAMPLES / "README.md").read_text().splitlines()
+        variables = settings | {"WORKER_TTL_S": str(ttl_s), "PYTHONUNBUFFERED": ""}
+        command = [sys.executable, "partition_worker.py", name]
+        worker = subprocess.Popen(command, cwd=EXAMPLES, env=variables, stdout=output, stderr=output)
+        workers[f"workers/{name}"] = cleanup.enter_context(worker)
+        cleanup.callback(worker.kill)
+
+    def settle() -> dict[str, str]:
+        """Wait until each partition's owner holds it and has saved its progress, and return the owners."""
+        owners = {partition: example["owner"](partition, set(workers)) for partition in example["PARTITIONS"]}
+        assert set(owners.values()) == set(workers)
+
+        def working_pids() -> dict[str, int | None]:
+            return {
+                info.name: holder.process.pid
+                for info in client.list("partitions/")
+                for holder in info.holders
+                if holder.process and info.checkpoint and info.checkpoint.token == holder.token and not info.waiters
+            }
+
+        expected = {partition: workers[name].pid for partition, name in owners.items()}
+        wait_until(lambda: working_pids() == expected, f"the shares of {list(workers)}", 30, interval_s=0.1)
+        return owners
+
+    join("first", 600)  # Its partitions move in time only if it releases them.
+    settle()
+    join("second", 5)
+    before = settle()
+    join("third", 600)
+    assert {name for partition, name in settle().items() if name != before[partition]} == {"workers/third"}
+    leaving = workers.pop("workers/first")
+    leaving.terminate()
+    assert leaving.wait(30) == 0
+    settle()
+    workers.pop("workers/second").kill()
+    settle()
+    workers["workers/third"].terminate()
+    assert workers["workers/third"].wait(30) == 0
+
+    latest: dict[str, tuple[int, int]] = {}
+    for line in log.read_text().splitlines():
+        step = re.fullmatch(r"(\S+) offset (\d+) token (\d+)", line)
+        assert step, line
+        partition, offset, token = step[1], int(step[2]), int(step[3])
+        last_offset, last_token = latest.get(partition, (-1, 0))
+        assert token >= last_token, "an earlier holder was still working"
+        assert offset == last_offset + 1 or (offset == last_offset and token > last_token)
+        latest[partition] = offset, token
+    assert set(latest) == set(example["PARTITIONS"])
