@@ -7,13 +7,20 @@ from typing import Final
 NOT_RENEWED: Final = "the lease could not be renewed in time"
 """The explanation without a cause. The others start with it."""
 NO_ANSWER: Final = f"{NOT_RENEWED}, because the service did not answer"
+THIS_PROCESS: Final = "this process"
+"""The actor if the user's program renews the lease, and not an agent or a router."""
 STALL_MS_MIN: Final = 250.0
 """The delay from which a late timer shows that the client was not running."""
 
 
 def stalled_text(actor: str) -> str:
     """Return the explanation for a client that was not running. ``actor`` names it, such as "the agent"."""
-    return f"{NOT_RENEWED}, because {actor} was paused or its event loop was blocked"
+    if actor != THIS_PROCESS:
+        return f"{NOT_RENEWED}, because {actor} was paused or its event loop was blocked"
+    return (
+        f"{NOT_RENEWED}, because {actor} was paused, its event loop was blocked, or a call kept the GIL "
+        "(with holdfast.sync, an agent can renew locks during such a call)"
+    )
 
 
 def refused_text(login_error: Exception | None) -> str:

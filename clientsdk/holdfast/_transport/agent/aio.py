@@ -22,7 +22,7 @@ from holdfast.core.agent.hold import REFRESH_AFTER_FRACTION, AgentHold
 from holdfast.core.agent.pool import Connection, Step
 from holdfast.core.base_hold import HELD, Listener
 from holdfast.core.client import LOOK_MS
-from holdfast.core.expiry import expiry_text
+from holdfast.core.expiry import THIS_PROCESS, expiry_text
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.runtime import BUCKET_MS, Waiter, complete, fail
 from holdfast.core.spared import Closer
@@ -99,7 +99,7 @@ class TaskHold(AgentHold):
         # Only a late timer shows a cause. If the service does not answer, the agent reports that.
         stall = (self.refresh_due_ms, min(self.refresh_started_ms, self.core.clock()))
         due_ms = self.deadline_ms - self.ttl_ms * TTL_LEFT_AT_RENEWAL
-        return expiry_text("this process", due_ms, self.deadline_ms, stall, inf)
+        return expiry_text(THIS_PROCESS, due_ms, self.deadline_ms, stall, inf)
 
     def check_expiry(self) -> None:
         if self.duration_limit is not None:

@@ -63,6 +63,8 @@ def test_lost_locks_are_listed_with_their_reasons(cluster: LocalCluster) -> None
     with pytest.raises(holdfast.LockLost) as lost:
         asyncio.run(block_event_loop())
     assert_quoted("expired: the lease could not be renewed in time, because this process was paused", lost.value)
+    assert_quoted("its event loop was blocked, or a call kept the GIL", lost.value)
+    assert "an agent can renew locks" in str(lost.value)
     with holdfast.sync.connect(cluster.url, cluster.api_key) as client:
         client.lock("jobs/9", renew=False).acquire()
         run(cluster, "holdfast break jobs/9 --now --reason stuck")
