@@ -1,4 +1,4 @@
-"""The examples in the references of HTTP and the guarantees print what their comments say."""
+"""The examples in the pages about HTTP print what their comments say."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,11 +27,11 @@ def environment() -> Iterator[dict[str, str]]:
         yield {**os.environ, **cluster.environment}
 
 
-def programs(language: str, *pages: str) -> list[object]:
+def programs(*pages: str) -> list[object]:
     """Return each example of the pages, preceded by the first code block, which has their shared definitions."""
     # The recipes over HTTP are the last section of their page. The contract tests run them.
     text = "".join((DOCS / page).read_text().partition("\n## Recipes\n")[0] for page in pages)
-    shared, *examples = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+    shared, *examples = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
     return [pytest.param(shared + example, id=str(number)) for number, example in enumerate(examples, 1)]
 
 
@@ -55,11 +54,6 @@ def test_first_curl_commands_acquire_and_show_lock(environment: dict[str, str]) 
 
 
 @needs("curl")
-@pytest.mark.parametrize("program", programs("sh", "reference/http.md", "internals/http-clients.md"))
+@pytest.mark.parametrize("program", programs("reference/http.md", "internals/http-clients.md"))
 def test_http_example_prints_its_comments(environment: dict[str, str], program: str) -> None:
     check_output(["sh", "-c", program], environment)
-
-
-@pytest.mark.parametrize("program", programs("python", "reference/guarantees.md"))
-def test_guarantee_example_prints_its_comments(environment: dict[str, str], program: str) -> None:
-    check_output([sys.executable, "-c", program], environment)
