@@ -7,6 +7,7 @@ failure.
 from __future__ import annotations
 
 import importlib.util
+import os
 import shutil
 from collections.abc import Callable
 from functools import cache
@@ -15,6 +16,9 @@ import pytest
 
 Probe = Callable[[], str]
 """A function that returns what is missing and how to install it, or an empty string if nothing is missing."""
+
+HAPROXY = os.environ.get("HAPROXY") or "haproxy"
+"""The program that the tests of the proxies run. Set the variable to try another version."""
 
 
 def needs(*requirements: str | Probe) -> pytest.MarkDecorator:

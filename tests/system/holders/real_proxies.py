@@ -17,6 +17,7 @@ from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
 from holdfast.cluster.forming import read_cluster_id
 from tests.chaos.network import HUB, Network
+from tests.support.optional import HAPROXY
 from tests.support.polling import wait_until
 
 from .stage import Stage
@@ -102,7 +103,7 @@ class NetworkStage(Stage):
             text = text.replace(address, self.cluster.address[0])
         file.write_text(text.replace("/etc/holdfast/tls", str(self.cluster.authority.parent)))
         if self._route == "haproxy":
-            return subprocess.Popen([*prefix, "haproxy", "-db", "-n", "500", "-f", file])
+            return subprocess.Popen([*prefix, HAPROXY, "-db", "-n", "500", "-f", file])
         if self._has_tcp_timeouts:
             subprocess.run([*prefix, "sysctl", "-q", "-p", FILES / "nginx-sysctl.conf"], check=True)
         (self.folder / "nginx.conf").write_text(NGINX_MAIN)

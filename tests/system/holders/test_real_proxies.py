@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos import network
-from tests.support.optional import needs
+from tests.support.optional import HAPROXY, needs
 
 from .case import LONG_TTL_S, NAME, WAIT_S, Case
 from .checks import check_passes_on, seconds_until_grant
@@ -39,7 +39,7 @@ KINDS = [
 ]
 """One variant of each way. Recipes keep their locks like these."""
 STREAMS = [way for way in KINDS if way.has(Trait.ROUTER_RENEWS)]
-PROGRAMS = sorted({"haproxy", "nginx", "sysctl", *(program for way in KINDS for program in way.needs)})
+PROGRAMS = sorted({HAPROXY, "nginx", "sysctl", *(program for way in KINDS for program in way.needs)})
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400), needs(*PROGRAMS, network.missing)]
 each_proxy = pytest.mark.parametrize("route", CLIENT_TIMEOUT_S)

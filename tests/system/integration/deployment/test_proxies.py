@@ -26,12 +26,13 @@ from holdfast.v1 import locks_pb2 as pb
 from holdfast_common.protocol.limits import FAILED_LOGINS_BURST
 from tests.router.grpc.calling import Api
 from tests.support.company import CompanyCluster
-from tests.support.optional import needs
+from tests.support.optional import HAPROXY, needs
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports, is_open
 
 ROOT = Path(__file__).parents[4]
 EXAMPLES = {"haproxy": ROOT / "infra/proxies/haproxy.cfg", "nginx": ROOT / "infra/proxies/nginx.conf"}
+PROGRAMS = {"haproxy": HAPROXY, "nginx": "nginx"}
 PORTS = {"listen": 8420, "http": 8421, "grpc": 8422, "resp": 8423, "http-tcp-timeouts": 8431}
 TAKEN_OUT_S = 6
 """A time by which HAProxy has taken a frozen router out. Two checks time out after a second each, a second apart."""
@@ -47,7 +48,7 @@ http {
 """
 
 pytestmark = pytest.mark.long
-each_proxy = pytest.mark.parametrize("program", [pytest.param(name, marks=needs(name)) for name in EXAMPLES])
+each_proxy = pytest.mark.parametrize("program", [pytest.param(name, marks=needs(PROGRAMS[name])) for name in EXAMPLES])
 
 
 def issue_for_proxies(cluster):
@@ -88,7 +89,7 @@ def running(program, cluster, timeout="310s"):
     file = cluster.directory / EXAMPLES[program].name
     file.write_text(NGINX_MAIN.replace("TIMEOUT", timeout).replace("EXAMPLE", text) if program == "nginx" else text)
     options = ["-e", "stderr", "-p", cluster.directory, "-c"] if program == "nginx" else ["-db", "-f"]
-    with subprocess.Popen([program, *options, file]) as process:
+    with subprocess.Popen([PROGRAMS[program], *options, file]) as process:
         try:
             wait_until(lambda: process.poll() is not None or all(is_open(ports[x]) for x in ("http", "grpc")), program)
             assert process.poll() is None
@@ -156,7 +157,7 @@ async def test_holders_and_audit_log_show_the_client_and_not_what_it_claims(clus
         assert {each["address"] async for each in admin.audit(target=f"{program}/http")} == {CLIENT}
 
 
-@needs("haproxy")
+@needs(HAPROXY)
 def test_sdk_and_redis_clients_are_named_by_the_proxy_protocol(cluster):
     with (
         running("haproxy", cluster) as ports,
@@ -211,7 +212,7 @@ def test_idle_grpc_watch_outlasts_the_usual_timeout(cluster, program):
         watch.cancel()
 
 
-@needs("haproxy")
+@needs(HAPROXY)
 @pytest.mark.parametrize("name", ["a", "b"], ids=["one process", "two processes"])
 def test_frozen_router_gets_no_new_connection_on_any_port(cluster, name):
     with running("haproxy", cluster) as ports, frozen(cluster, name), ExitStack() as stack:
@@ -226,7 +227,7 @@ def test_frozen_router_gets_no_new_connection_on_any_port(cluster, name):
             assert not next(watch).lock.holders
 
 
-@needs("haproxy")
+@needs(HAPROXY)
 def test_stall_of_all_routers_keeps_open_holds_and_only_delays_new_requests(cluster):
     with (
         running("haproxy", cluster) as ports,
