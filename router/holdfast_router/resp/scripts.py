@@ -1,15 +1,16 @@
-"""The commands ``EVAL``, ``EVALSHA`` and ``SCRIPT``, and the scripts that a router keeps for them."""
+"""The commands ``EVAL``, ``EVALSHA``, their ``_RO`` forms and ``SCRIPT``, and the scripts that a router keeps."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from ..operations.redis_keys.state import Key
 from .arguments import excerpt, integer, is_flush_mode, wrong_arity
-from .commands import Context
+from .commands import Context, check
 from .lua import RUN_STEPS_MAX, Run
 from .lua_parser import Node, Parser
 from .lua_values import check_string
@@ -24,6 +25,8 @@ _SCRIPT_BYTES: Final = 1000
 """An upper estimate of the memory that a script takes besides its tokens."""
 _SHA_LENGTH: Final = 40
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
+_UNSTORED_WRITES: Final = (b"publish", b"lpush")
+"""The commands that change no key here, but that Redis refuses in a read-only script."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,7 @@ class ScriptCall:
         self.keys: Sequence[bytes] = ()
         """The declared keys. A script may use another key instead, as in Redis."""
         self.argv: Sequence[bytes] = ()
+        self.is_read_only = False
         self.parsed_tokens = 0
         """The number of tokens that were parsed for this command, which count toward the tenant's rate."""
 
@@ -68,11 +72,17 @@ class ScriptCall:
             raise self.outcome
         if not isinstance(self.outcome, _Script):
             return self.outcome
-        run = Run(command, self.keys, self.argv, steps_max)
+        run = Run(partial(_call_read_only, command) if self.is_read_only else command, self.keys, self.argv, steps_max)
         try:
             return run.reply(self.outcome.statements, self.outcome.sha)
         finally:
             charged.lua_steps += run.steps
+
+
+def _call_read_only(command: Callable[[list[bytes]], Reply], argv: list[bytes]) -> Reply:
+    if check(argv, in_script=True).writes or argv[0].lower() in _UNSTORED_WRITES:
+        raise Error("ERR Write commands are not allowed from read-only scripts.")
+    return command(argv)
 
 
 class ScriptCache:
@@ -84,7 +94,7 @@ class ScriptCache:
         self._size = 0
 
     def prepare(self, tenant: int, argv: Sequence[bytes]) -> ScriptCall:
-        """Prepare ``EVAL``, ``EVALSHA`` or ``SCRIPT``, whose arity the caller has checked.
+        """Prepare ``EVAL``, ``EVALSHA``, one of their ``_RO`` forms or ``SCRIPT``, whose arity the caller has checked.
 
         Errors are deferred until the call runs, so that a tenant is also charged for parsing an invalid script.
         """
@@ -97,7 +107,8 @@ class ScriptCache:
         return call
 
     def _prepare_eval(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> _Script:
-        is_by_sha = argv[0].lower() == b"evalsha"
+        name = argv[0].lower()
+        is_by_sha, call.is_read_only = name.startswith(b"evalsha"), name.endswith(b"_ro")
         if is_by_sha and len(argv[1]) != _SHA_LENGTH:
             raise Error(_NO_SCRIPT)
         count, arguments = integer(argv[2]), argv[3:]

@@ -96,7 +96,7 @@ class Sequence(random.Random):
             condition = self.choice(("true", "true", "r0", "not r0", "r0 == 1", "r0 == 'v'"))
             lines.append(f"local {call}" if result == "r0" else f"local {result} if {condition} then {call} end")
         lines.append(f"return {self.choice((results[-1], '{' + ', '.join(results) + '}'))}")
-        return [["EVAL", "\n".join(lines), 1, key, *arguments]]
+        return [[self.choice(("EVAL", "EVAL", "EVAL", "EVAL_RO")), "\n".join(lines), 1, key, *arguments]]
 
     def known_script(self, key):
         source = self.choice(SCRIPTS)

@@ -60,6 +60,17 @@ async def holder(request, node, router, api_key, dial):
     return await dial()
 
 
+async def test_holder_reads_but_cannot_write_with_read_only_scripts_while_new_work_is_rejected(holder):
+    script = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+    sha = await holder.call(packed("SCRIPT", "LOAD", script))
+    for start in (("EVAL_RO", script), ("evalsha_ro", sha)):
+        for name, *arguments in (("DEL",), ("PEXPIRE", 1), ("SET", "other"), ("PUBLISH", "released")):
+            reply = await holder.call(packed(*start, 1, "lock:a", name, *arguments))
+            assert reply.startswith("-ERR Write commands are not allowed from read-only scripts.")
+        assert await holder.call(packed(*start, 1, "lock:a", "GET")) == "me"
+        assert await holder.pipeline("MULTI", packed(*start, 1, "lock:a", "GET"), "EXEC") == ["+OK", "+QUEUED", ["me"]]
+
+
 async def test_holder_extends_in_every_style_while_new_work_is_rejected(holder):
     sha = sha1(TAKE_OR_EXTEND.encode(), usedforsecurity=False).hexdigest()
     assert (await holder.call(f"EVALSHA {sha} 1 lock:a me 600000")).startswith("-NOSCRIPT")
