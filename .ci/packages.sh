@@ -5,10 +5,24 @@ is_installed() {
   dpkg-query -W -f '${Status}' "$1" 2>/dev/null | grep -q 'ok installed'
 }
 
-install_packages() {
-  [ $# -gt 0 ] || return 0
+install_packages() (
+  [ $# -gt 0 ] || exit 0
+  # Tests start the servers that they need. Debian would start each as a service, unless a policy forbids it.
+  if [ ! -e /usr/sbin/policy-rc.d ]; then
+    trap 'rm -f /usr/sbin/policy-rc.d' EXIT
+    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
+    chmod +x /usr/sbin/policy-rc.d
+  fi
   apt-get update -qq
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+)
+
+install_missing() {
+  local package need=()
+  for package; do
+    is_installed "$package" || need+=("$package")
+  done
+  install_packages "${need[@]}"
 }
 
 install_optional_programs() {
@@ -54,12 +68,6 @@ install_optional_programs() {
   [ -x /usr/sbin/haproxy ] || need+=(haproxy)
   command -v logrotate >/dev/null || need+=(logrotate)
   command -v shellcheck >/dev/null || need+=(shellcheck)
-  # Tests start the servers that they need. Debian would start each as a service, unless a policy forbids it.
-  if [ ${#need[@]} -gt 0 ] && [ ! -e /usr/sbin/policy-rc.d ]; then
-    trap 'rm -f /usr/sbin/policy-rc.d' EXIT # this function runs in a subshell
-    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
-    chmod +x /usr/sbin/policy-rc.d
-  fi
   install_packages "${need[@]}"
 }
 

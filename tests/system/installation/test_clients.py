@@ -25,6 +25,23 @@ BUILDERS = ("npm", "gem", "javac", "jar")
 LICENCE = (ROOT / "LICENSE").read_bytes()
 OTHER_FILES = (f"holdfast-{holdfast.__version__}.tgz", f"holdfast_locks-{holdfast.__version__}.tar.gz")
 """Files of ``make dist``."""
+DEBIAN_REPOSITORY = Path("/usr/share/maven-repo")
+MAVEN_PLUGINS = ("install", "compiler", "resources")
+POM = """<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>example</groupId><artifactId>example</artifactId><version>1</version>
+  <properties><maven.compiler.release>17</maven.compiler.release></properties>
+  <dependencies>
+    <dependency><groupId>holdfast</groupId><artifactId>holdfast-locks</artifactId><version>{}</version></dependency>
+  </dependencies>
+  <build><plugins>{}</plugins></build>
+</project>"""
+GRADLE_BUILD = f"""
+plugins {{ id 'application' }}
+repositories {{ mavenLocal() }}
+dependencies {{ implementation 'holdfast:holdfast-locks:{holdfast.__version__}' }}
+application {{ applicationName = 'nightly'; mainClass = 'example.Nightly' }}
+"""
 
 pytestmark = [pytest.mark.long, pytest.mark.suite("test-long")]
 
@@ -55,8 +72,35 @@ def settings() -> Iterator[dict[str, str]]:
         yield {**cluster.environment, "no_proxy": "127.0.0.1"}
 
 
+@pytest.fixture(scope="module")
+def repository(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A Maven repository with Debian's plugins, into which the README's command has installed the jar."""
+    require("mvn", maven_plugins)
+    folder = tmp_path_factory.mktemp("maven") / "repository"
+    run("cp", "-rL", DEBIAN_REPOSITORY, folder, cwd=dist)
+    install = example("java", "sh").strip().replace("VERSION", holdfast.__version__)
+    run(*install.split(), "-B", "-o", f"-Dmaven.repo.local={folder}", cwd=dist.parent)
+    return folder
+
+
+def plugin_version(name: str) -> str:
+    """Return the version of a Maven plugin that Debian has installed, or an empty string."""
+    folders = DEBIAN_REPOSITORY.glob(f"org/apache/maven/plugins/maven-{name}-plugin/*.*.*")
+    return max((folder.name for folder in folders), default="")
+
+
+def maven_plugins() -> str:
+    return "" if all(map(plugin_version, MAVEN_PLUGINS)) else "Debian's Maven plugins are not installed: see .ci/run"
+
+
 def example(folder: str, language: str) -> str:
     return blocks((LANGUAGES / folder / "README.md").read_text(), language)[0]
+
+
+def write_java_example(name: str, folder: Path) -> None:
+    (source,) = (text for text in blocks((LANGUAGES / "java/README.md").read_text(), "java") if f"class {name}" in text)
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / f"{name}.java").write_text(f"package example;\nimport holdfast.*;\n{source}")
 
 
 def assert_token(output: str) -> None:
@@ -123,14 +167,41 @@ def test_composer_installs_the_archive(dist: Path, settings: dict[str, str], tmp
 def test_java_program_in_a_package_imports_the_jar(
     dist: Path, settings: dict[str, str], tmp_path: Path, name: str, printed: str
 ) -> None:
-    """Maven would download its plugins, so the JDK stands in for it."""
     jar = dist / f"{NAME}.jar"
-    (source,) = (text for text in blocks((LANGUAGES / "java/README.md").read_text(), "java") if f"class {name}" in text)
-    (tmp_path / f"{name}.java").write_text(f"package example;\nimport holdfast.*;\n{source}")
+    write_java_example(name, tmp_path)
     run("javac", "-cp", jar, "-d", ".", f"{name}.java", cwd=tmp_path)
     output = run("java", "-cp", f"{jar}:.", f"example.{name}", cwd=tmp_path, **settings)
     assert_token(output)
     assert re.search(rf"^{printed}", output, re.MULTILINE), output
+
+
+def test_modular_java_program_requires_the_jar(dist: Path, settings: dict[str, str], tmp_path: Path) -> None:
+    jar = dist / f"{NAME}.jar"
+    write_java_example("Nightly", tmp_path)
+    (tmp_path / "module-info.java").write_text("module example { requires holdfast; }")
+    run("javac", "-p", jar, "-d", "classes", "module-info.java", "Nightly.java", cwd=tmp_path)
+    assert_token(run("java", "-p", f"{jar}:classes", "-m", "example/example.Nightly", cwd=tmp_path, **settings))
+
+
+@pytest.mark.suite("elsewhere")
+def test_maven_builds_a_program_with_the_jar(repository: Path, settings: dict[str, str], tmp_path: Path) -> None:
+    plugin = "<plugin><artifactId>maven-{}-plugin</artifactId><version>{}</version></plugin>"
+    plugins = "".join(plugin.format(name, plugin_version(name)) for name in MAVEN_PLUGINS)
+    (tmp_path / "pom.xml").write_text(POM.format(holdfast.__version__, plugins))
+    write_java_example("Nightly", tmp_path / "src/main/java/example")
+    run("mvn", "-B", "-o", f"-Dmaven.repo.local={repository}", "compile", cwd=tmp_path)
+    jar = repository / "holdfast/holdfast-locks" / holdfast.__version__ / f"{NAME}.jar"
+    assert_token(run("java", "-cp", f"{jar}:target/classes", "example.Nightly", cwd=tmp_path, **settings))
+
+
+@needs("gradle")
+@pytest.mark.suite("elsewhere")
+def test_gradle_builds_a_program_with_the_jar(repository: Path, settings: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "build.gradle").write_text(GRADLE_BUILD)
+    write_java_example("Nightly", tmp_path / "src/main/java/example")
+    options = ("--offline", "--no-daemon", f"-Dmaven.repo.local={repository}")
+    run("gradle", *options, "installDist", cwd=tmp_path, GRADLE_USER_HOME=str(tmp_path / "home"))
+    assert_token(run(tmp_path / "build/install/nightly/bin/nightly", cwd=tmp_path, **settings))
 
 
 def test_jar_has_its_pom_the_licence_and_classes_for_java_17(dist: Path) -> None:
