@@ -95,6 +95,8 @@ monitors:
   labels: {}
   # The namespace from which the network policy admits Prometheus.
   namespace: monitoring
+  # The URL at which you serve the page docs/operations/runbooks.md. Each alert then links to its section in runbook_url.
+  runbooksUrl: ""
 
 # Let nodes announce the region and zone of their machines. They may then read the cluster's Node objects.
 zones:

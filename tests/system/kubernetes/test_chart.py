@@ -16,7 +16,7 @@ from holdfast_common.protocol.limits import PROCESSES_MAX
 from holdfast_common.servers.settings import SERVERS, configure
 from holdfast_shard.siblings import port_offset
 from tests.support.optional import needs
-from tests.system.monitoring.shipped import dashboards, output_of, rule_file
+from tests.system.monitoring.shipped import dashboards, output_of, rule_file, rules
 from tests.system.released.checkout import LAST_RELEASE, check_out
 
 from .manifests import CHART, KUBERNETES, SWITCHES, build, helm_template, images_of, overlay, pods_of, render
@@ -46,10 +46,21 @@ def test_packaged_chart_has_the_shipped_rules_and_dashboards(tmp_path: Path) -> 
     assert {Path(name).stem: json.loads(text) for name, text in boards.items()} == dashboards()
 
 
+def test_each_alert_links_to_its_runbook_at_the_given_url() -> None:
+    url = "https://git.example/holdfast?path=/docs/operations/runbooks.md&version=1"
+    values = json.dumps({"monitors": {"enabled": True, "runbooksUrl": url}})
+    rendered = output_of("helm", "template", CHART, "--show-only=templates/rules.yaml", "--values=-", given=values)
+    (spec,) = (each["spec"] for each in yaml.safe_load_all(rendered) if each["kind"] == "PrometheusRule")
+    alerts = [rule for group in spec["groups"] for rule in group["rules"] if "alert" in rule]
+    links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in alerts}
+    assert links == {name: f"{url}#{name.lower()}" for name in rules("alert")}
+
+
 @pytest.mark.parametrize(
     ("values", "named"),
     [
         ({"replicas": 3}, "replicas"),
+        ({"monitors": {"runbooksUrl": "docs.example/runbooks.html"}}, "runbooksUrl"),
         ({"agent": {"enable": True}}, "enable"),
         ({"agent": {"enabled": "false"}}, "enabled"),
         ({"node": {"replicas": 0}}, "replicas"),

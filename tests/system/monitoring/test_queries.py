@@ -8,6 +8,7 @@ import re
 import shlex
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from string import Template
 
@@ -27,7 +28,7 @@ from tests.support.optional import needs
 
 from .load import KEPT
 from .shipped import MONITORING, dashboards, output_of, questions, rule_file, rules
-from .watched import NODES, WatchedCluster, eventually
+from .watched import ALERTMANAGER, NODES, WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool", "redis-server")]
 
@@ -76,6 +77,36 @@ def test_alert_fires_for_the_first_lost_lock_of_a_new_tenant(cluster: WatchedClu
     url = f"{cluster.http_url}/v1/acquire"
     httpx.post(url, json=body, headers=headers, verify=trust, timeout=30).raise_for_status()
     cluster.fires("HoldfastTenantLostLocks", tenant="loser", reason="expired")
+
+
+@needs(ALERTMANAGER)
+def test_broken_lock_reaches_a_webhook_with_the_link_to_its_runbook(cluster: WatchedCluster) -> None:
+    received: dict[tuple[str, str | None], dict[str, str]] = {}
+
+    class Webhook(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            for alert in json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]:
+                received[alert["labels"]["alertname"], alert["labels"].get("tenant")] = alert["annotations"]
+            self.send_response(200)
+            self.end_headers()
+
+    def has_not_arrived() -> bool:
+        server.handle_request()
+        return ("HoldfastTenantLostLocks", "paged") not in received
+
+    key = cluster._new_key("tenant", "create", "paged")
+    trust = ssl.create_default_context(cafile=cluster.authority)
+    with HTTPServer(("127.0.0.1", 0), Webhook) as server:
+        server.timeout = 1
+        cluster.send_alerts_to(f"http://127.0.0.1:{server.server_port}")
+        body, headers = {"name": "stuck", "ttl_ms": 300_000}, {"Authorization": f"Bearer {key}"}
+        url = f"{cluster.http_url}/v1/acquire"
+        httpx.post(url, json=body, headers=headers, verify=trust, timeout=30).raise_for_status()
+        cluster.command("break", "stuck", "--tenant", "paged", "--now")
+        eventually(has_not_arrived)
+    annotations = received["HoldfastTenantLostLocks", "paged"]
+    assert annotations["summary"] == "Tenant paged has lost locks in the last 5 minutes (forced)."
+    assert annotations["runbook_url"] == "https://docs.example/operations/runbooks.html#holdfasttenantlostlocks"
 
 
 def test_alert_fires_during_a_deadlock(cluster: WatchedCluster) -> None:

@@ -22,16 +22,19 @@ from holdfast.cluster.certificates import ANY_NODE
 from loadtests.harness.relays import Relays
 from tests.support.ports import free_ports
 from tests.support.redis_server import RedisServer
+from tests.system.integration.examples import blocks
 from tests.system.integration.running import HOLDFAST, holdfast
 
-from .shipped import DOCS, faster, rule_file
+from .shipped import DOCS, ROOT, faster, output_of
 
 SPEED = 20
 """How much faster time passes for the rules."""
 SCRAPE_MS = 30_000 // SPEED
 PATIENCE_S = 120.0
 NODES = (1, 2, 3)
+ALERTMANAGER = "prometheus-alertmanager"
 HERE = Path(__file__).parent
+PAGE = (DOCS / "operations" / "monitoring.md").read_text()
 
 
 def eventually(missing: Callable[[], object]) -> None:
@@ -113,10 +116,10 @@ class WatchedCluster(LocalCluster):
         """Start Prometheus with the configuration that the documentation shows."""
         key = self._new_key("key", "create", "prometheus", "--tenant", "operator", "--role", "read")
         (self.directory / "prometheus-key").write_text(key)
-        (self.directory / "holdfast.rules").write_text(faster(rule_file(), SPEED))
-        settings = yaml.safe_load(
-            re.findall("```yaml\n(.+?)```", (DOCS / "operations" / "monitoring.md").read_text(), re.DOTALL)[0]
-        )
+        (extract,) = re.findall(r"(sed .*) > holdfast.rules", PAGE)
+        rules = output_of("sh", "-c", f'cd "$0" && {extract}', ROOT)
+        (self.directory / "holdfast.rules").write_text(faster(rules, SPEED))
+        settings = yaml.safe_load(blocks(PAGE, "yaml")[0])
         settings["global"] = dict.fromkeys(settings["global"], f"{SCRAPE_MS}ms")
         targets = {
             "holdfast-router": [self.http_url.removeprefix("https://")],
@@ -128,15 +131,31 @@ class WatchedCluster(LocalCluster):
         file = self.directory / "prometheus.yaml"
         file.write_text(yaml.safe_dump(settings))
         options = [f"--storage.tsdb.path={self.root / 'series'}", f"--web.listen-address={self._prometheus}"]
-        self._run("prometheus", "prometheus", f"--config.file={file}", "--enable-feature=exemplar-storage", *options)
-        eventually(self._prometheus_starts)
+        options += ["--enable-feature=exemplar-storage", "--web.enable-lifecycle"]
+        self._run("prometheus", "prometheus", f"--config.file={file}", *options)
+        eventually(lambda: self._is_starting(self._prometheus))
 
-    def _prometheus_starts(self) -> bool:
+    def _is_starting(self, address: str) -> bool:
         with contextlib.suppress(httpx.TransportError):
-            return self._client.get(f"http://{self._prometheus}/-/ready").is_error
+            return self._client.get(f"http://{address}/-/ready").is_error
         return True
 
     # What an operator does.
+
+    def send_alerts_to(self, webhook: str) -> None:
+        """Start an Alertmanager and make Prometheus use it, with the settings that the documentation shows."""
+        _, alerting, routing = blocks(PAGE, "yaml")
+        address, file = f"127.0.0.1:{free_ports(1)[0]}", self.directory / "alertmanager.yaml"
+        settings = yaml.safe_load(routing.replace("https://pager.example/alerts", webhook))
+        settings["route"] |= {"group_wait": "0s", "group_interval": "1s"}
+        file.write_text(yaml.safe_dump(settings))
+        options = [f"--storage.path={self.root / 'alerts'}", f"--web.listen-address={address}"]
+        self._run("alertmanager", ALERTMANAGER, f"--config.file={file}", "--cluster.listen-address=", *options)
+        eventually(lambda: self._is_starting(address))
+        with (self.directory / "prometheus.yaml").open("a") as prometheus:
+            prometheus.write(alerting.replace("alertmanager.example:9093", address))
+        self._client.post(f"http://{self._prometheus}/-/reload").raise_for_status()
+        eventually(lambda: not self.api("alertmanagers")["activeAlertmanagers"])
 
     def command(self, *arguments: str) -> str:
         done = holdfast(*arguments, environment={**os.environ, **self.environment})

@@ -1,5 +1,8 @@
 {{- if .Values.monitors.enabled -}}
 {{- $rules := .Files.Get "monitoring/rules.yaml" -}}
+{{- with .Values.monitors.runbooksUrl -}}
+{{- $rules = replace "runbook: docs/operations/runbooks.md" (print "runbook_url: " .) $rules -}}
+{{- end -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
