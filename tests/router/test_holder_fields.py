@@ -53,8 +53,9 @@ VIEW = HolderView(
 MARK = MarkView(kind=MarkKind.WINDOW, value=9, remaining_ms=10_000)
 CHECKPOINT = CheckpointView(data=b"1700", token=15, restored=True)
 LOCK = LockView(
-    "doc", capacity=11, waiters=12, holders=[VIEW], closed_ms=13_000, held=14, marks=(MARK,), checkpoint=CHECKPOINT
-)
+    "doc", capacity=11, waiters=12, holders=[VIEW], closed_ms=13_000, held=14, marks=(MARK,), checkpoint=CHECKPOINT,
+    claims=16,
+)  # fmt: skip
 KEY = ApiKey(id="k1", name="deploy", role="locks", prefix="", salt=b"", digest=b"", created_ms=0)
 TENANT = Tenant(1, "acme", "", "active", "free", 1, PLANS["free"], (KEY,), created_ms=0, changed_ms=0, version=1)
 
@@ -73,8 +74,8 @@ CALLER = {"key": "k1", "address": "192.0.2.1"}
 ADMIN_ONLY = {"key_name": "deploy", "client": 3}
 
 SET_WITH_GRANT = {"mode", "permits", "why", "caller", "tree", "process", "key_type"}
-NOT_COMPARED = {"name", "client", "lease", "held_ms", "remaining_ms", "closed_ms", *SET_WITH_GRANT}
-"""The fields whose values watches and ETags do not compare. Neither shows ``client`` or ``lease``."""
+NOT_COMPARED = {"name", "client", "lease", "held_ms", "remaining_ms", "closed_ms", "claims", *SET_WITH_GRANT}
+"""The fields whose values watches and ETags do not compare. Neither shows ``client``, ``lease`` or ``claims``."""
 TYPESCRIPT = Path(__file__).parents[2] / "clientsdk/languages/javascript/holdfast.d.mts"
 
 
@@ -100,9 +101,12 @@ def test_sample_sets_every_field(view: msgspec.Struct) -> None:
 
 def test_all_interfaces_show_every_field_of_a_lock() -> None:
     """The expected values come from the view, so a new field must appear everywhere under its own name, or here."""
-    lock = lock_with(LOCK, holders=[])
+    # Only the admin API shows the claims, as further waiters.
+    assert (lock_state(LOCK).waiters, lock_detail(LOCK, TENANT).waiters) == (12, 12 + 16)
+    lock = lock_with(LOCK, holders=[], claims=0)
     state, detail = lock_state(lock), lock_detail(lock, TENANT)
     expected, mark = msgspec.structs.asdict(lock), msgspec.structs.asdict(MARK) | {"kind": "window"}
+    del expected["claims"]
     expected |= {"holder_count": expected.pop("held"), "marks": [mark]}
     saved = msgspec.structs.asdict(CHECKPOINT)
     expected["checkpoint"] = saved | {"data": "1700", "data_base64": ""}

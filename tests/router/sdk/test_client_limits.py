@@ -104,9 +104,10 @@ async def test_stream_of_fragmented_messages_does_not_time_out(router: Router, m
     caller = await welcomed(router)
     assert caller.connection.transport is not None
     ping = pack(Msg.PING, 0, 0, bytes(20))
+    caller.connection.transport.write(ping[:15])
     for _ in range(30):
         # Each write completes one message and starts the next.
-        caller.connection.transport.write(ping[15:] + ping[:15] if caller.messages.qsize() else ping + ping[:15])
+        caller.connection.transport.write(ping[15:] + ping[:15])
         await asyncio.sleep(0.01)
     assert not caller.closed.is_set()
 

@@ -482,7 +482,7 @@ async def test_invalid_lock_name_gets_readable_error(http: httpx.AsyncClient) ->
         ("batch", {"operations": [{"op": "renew", "ttl_ms": 9}]}, "is milliseconds: for 9 s, pass 9000"),
         ("batch", {"operations": [{"op": "aquire"}]}, "`$.operations[0].op`: did you mean `acquire`?"),
         ("batch", {"a` - at `$.operations[7]": 1}, "unknown field `a` - at `$.operations[7]`"),
-        ("admin", {"type": "key.create", "role": "god"}, "`$.role`; valid choices: read, locks, admin"),
+        ("admin", {"type": "key.create", "role": "god"}, "`$.role`; valid choices: read, locks, admin, tenants"),
     ],
 )
 async def test_invalid_field_error_states_allowed_values(

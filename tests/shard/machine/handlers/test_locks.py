@@ -471,7 +471,7 @@ def test_get_shows_holder_grant_reason_and_age(cluster: Cluster, one: Client, tw
     one.acquire("a", metadata=b"host-1")
     two.acquire("a", wait=60_000)
     cluster.pass_time(3000)
-    name, _, waiters, holders, closed, count, _, _ = two.look(Kind.GET, "a").detail
+    name, _, waiters, holders, closed, count, *_ = two.look(Kind.GET, "a").detail
     assert (name, waiters, closed, count) == ("a", 1, 0, 1)
     _, _, _, client, _, _, metadata, held, remaining, why, *_ = holders[0]
     assert (metadata, held, remaining, why, client) == (b"host-1", 3000, 7000, "free", one.number)
@@ -532,7 +532,7 @@ def test_truncated_page_returns_cursor(one: Client) -> None:
 def test_get_truncates_long_holder_list(one: Client) -> None:
     for _ in range(HOLDERS_SHOWN_MAX + 1):
         one.shared("a")
-    _, _, _, holders, _, count, _, _ = one.look(Kind.GET, "a").detail
+    _, _, _, holders, _, count, *_ = one.look(Kind.GET, "a").detail
     assert (len(holders), count) == (HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX + 1)
 
 
