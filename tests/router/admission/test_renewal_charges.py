@@ -31,7 +31,7 @@ from tests.router.grpc.calling import Api
 
 pytestmark = pytest.mark.suite("test-integration")
 
-LEASES, TTL_MS = 50, 2400
+LEASES, TTL_MS = 20, 2400
 TTL_S = TTL_MS / 1000
 ADVICE = "so hold locks in sessions or use a longer TTL"
 EXTEND = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end"

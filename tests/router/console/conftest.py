@@ -92,10 +92,10 @@ def another_router(cluster: LocalCluster, *arguments: str) -> Iterator[tuple[sub
             process.kill()
 
 
-def avoid_end_of_window(every_s: int, tolerance_s: int = 0) -> None:
+def avoid_end_of_window(every_s: int, tolerance_s: int = 0, margin_s: int = 5) -> None:
     """Wait for a job's next window if it is near. A run at the end of a window does not store the window's start."""
     left_s = -(time.time() + tolerance_s) % every_s
-    if left_s < 5:
+    if left_s < margin_s:
         time.sleep(left_s)
 
 

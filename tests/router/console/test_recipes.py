@@ -182,7 +182,7 @@ def test_skipped_call_with_another_period_moves_the_overdue_time_once(
         return served.post("/v1/admin", key, type="usage.list")["result"]["tenants"][0]["writes"]
 
     arguments: Any = {"schedule": "@hourly", "timezone": "UTC"} if is_scheduled else {"every": 3600}
-    avoid_end_of_window(3600, 40)  # The run must not be in the hour's last window of 30 s.
+    avoid_end_of_window(3600, margin_s=45)  # The run must not be in the hour's last window of 30 s.
     with client.once("job", every=30) as run:
         pass
     job = skip()
