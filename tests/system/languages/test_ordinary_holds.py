@@ -85,7 +85,7 @@ def test_hold_of_200_ms_opens_no_stream(command, cluster):
             began = time.monotonic()
             program.send(f"{kind} {unique_text()}")
             with holding(program):
-                time.sleep(0.2)
+                time.sleep(0.2)  # The length of the hold is the subject of this test.
             slow_holds += time.monotonic() - began >= SHORT_HOLD_S
         assert proxy.resumed <= slow_holds
 
