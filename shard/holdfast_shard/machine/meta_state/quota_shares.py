@@ -367,6 +367,10 @@ class QuotaShares:
         """
         return not self._groups[group].backlog_bits
 
+    def knows_all_deletions(self, group: int) -> bool:
+        """Return whether the group has confirmed the deletion of every tenant that it may have served."""
+        return not self._groups[group].deletion_bits
+
     def transfer_moved_quota(self, move: int, source: int, target: int, held: Mapping[int, int]) -> None:
         """Move the shares of marks and keys that have moved. The two groups have already shifted theirs.
 

@@ -11,13 +11,14 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_common.protocol.batches import internal_request
-from holdfast_common.protocol.changes import SetCluster, SetClusterWithSplits
-from holdfast_common.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
-from holdfast_common.protocol.limits import SLOTS
+from holdfast_common.protocol.changes import DeleteTenant, SetCluster, SetClusterWithSplits, SuspendTenant
+from holdfast_common.protocol.frames import DELETED_VERSION, Kind, MarkKind, Options, QuotaShare, Status
+from holdfast_common.protocol.limits import CLIENT_IDLE_MS, KEY_TTL_MS_MAX, SLOTS, TTL_MS_MAX
 from holdfast_common.protocol.messages import SlotTable, slot_owners
 from holdfast_common.protocol.names import slot_of
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import Genesis, LockMachine, build_entry
+from holdfast_shard.machine.meta_state.quota_shares import Report
 from holdfast_shard.machine.move_records import MoveStatus
 from holdfast_shard.machine.moves.search import PAUSE_AGAIN_MS
 from holdfast_shard.node.control import moves
@@ -25,6 +26,7 @@ from holdfast_shard.node.control.messages import MoveReply
 from holdfast_shard.node.control.moves import RETRY_SLOT_S, SEARCH_INTERVAL_S, SlotMover
 from holdfast_shard.node.control.whole_slots import TABLE_PROPAGATION_S
 from tests.shard.machine.driver import Cluster
+from tests.shard.machine.key_driver import create as create_key
 from tests.shard.machine.meta_driver import Meta, record_with
 
 NAMES = [f"name-{number}" for number in range(40)]
@@ -191,6 +193,39 @@ async def test_slots_stay_available_if_the_target_fails_before_the_export():
     world.on_message = fail_after_the_pause
     assert (await world.run())[1] == "no_leader"
     world.check(left=len({slot_of(1, name) for name in NAMES}))
+
+
+@pytest.mark.parametrize("is_move_open", [False, True])
+@pytest.mark.parametrize("splits", [False, True])
+async def test_no_slot_moves_to_a_group_that_could_grant_the_key_of_a_deleted_tenant(splits, is_move_open):
+    world, name = World(splits), min(NAMES, key=lambda name: slot_of(1, name))
+    source, target = world.groups[2], world.groups[1]
+    assert create_key(source.client(), name, ttl=KEY_TTL_MS_MAX).status == Status.OK
+
+    def tell(group):
+        group.entry(internal_request(Kind.ALLOT, [Options(quota_share=QuotaShare(1, DELETED_VERSION, 0, 0, 0))]))
+
+    def delete_in_source(deliver=lambda: None):
+        deliver()
+        world.on_message, tenant = lambda deliver: deliver(), world.meta.tenant(1).id
+        assert [world.meta.code(action(tenant)) for action in (SuspendTenant, DeleteTenant)] == [0, 0]
+        tell(source)
+        while source.machine.has_backlog:
+            source.entry()
+        source.pass_time(TTL_MS_MAX + CLIENT_IDLE_MS)
+        assert not source.machine.has_tenant(1)
+
+    if is_move_open:
+        world.on_message = delete_in_source
+    else:
+        delete_in_source()
+    waiting = await world.run()
+    assert create_key(target.client(), name).status == Status.MOVED
+    assert (waiting, world.meta.machine.move, source.machine.owns(slot_of(1, name))) == ({2: "catching_up"}, None, True)
+    tell(target)
+    world.meta.write(Kind.REPORT, Report(1, [target.machine.take_usage(1)]))
+    assert await world.run() == {}
+    assert target.machine.owns(slot_of(1, name))
 
 
 async def test_held_mover_finishes_the_open_move_and_begins_no_other():
