@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from holdfast_common.protocol.frames import DECODE_ERRORS, Status
-from holdfast_common.protocol.levels import ERASURE_LEVEL, SPLIT_SLOTS_LEVEL
+from holdfast_common.protocol.levels import SPLIT_SLOTS_LEVEL
 from holdfast_shard.machine.handlers.backlog import Backlog
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
     ExportNames,
     ImportNames,
-    ImportSlots,
-    MovedDeletion,
     MoveStatus,
     PauseNames,
     decode_move_step,
@@ -41,9 +39,6 @@ class Moves:
             return self._whole_slots.end_old_claims(step)
         if isinstance(step, PauseNames | ExportNames | ImportNames) and self._lock_table.level < SPLIT_SLOTS_LEVEL:
             return Status.INVALID
-        has_deletions = isinstance(step, ImportSlots) and any(isinstance(row, MovedDeletion) for row in step.rows)
-        if has_deletions and self._lock_table.level < ERASURE_LEVEL:
-            return Status.INVALID  # This group could not pass them on. The controller repeats the step until it can.
         if step.move <= self._lock_table.moves.last.move:
             return Status.STALE
         if isinstance(step, PauseNames):

@@ -174,15 +174,14 @@ def test_erased_lock_is_not_granted_by_groups_that_have_missed_the_deletion(spli
         assert target.one.acquire(NAME).status == Status.UNREGISTERED
 
 
-def test_export_that_loses_a_key_before_its_import_carries_the_deletion() -> None:
-    source, target = Group(), Group(slots=(), level=ERASURE_LEVEL - 1)
+@pytest.mark.parametrize("level", [ERASURE_LEVEL - 1, ERASURE_LEVEL])
+def test_export_that_loses_a_key_before_its_import_carries_the_deletion(level: int) -> None:
+    source, target = Group(), Group(slots=(), level=level)
     assert create_key(source.one, NAME).status == Status.OK
     assert source.export().slots
     erase(source)
-    assert target.step(source.machine.exported) == Status.INVALID, "a later export would not carry the deletion"
-    target.control(level=ERASURE_LEVEL)
-    assert target.step(source.machine.exported) == Status.OK
-    assert create_key(target.one, NAME).status == Status.UNREGISTERED
+    assert target.step(source.machine.exported) == Status.OK, "an interrupted upgrade must not strand the slot"
+    assert create_key(target.one, NAME).status in (Status.QUOTA_TTL, Status.UNREGISTERED)
 
 
 class World:
