@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from holdfast_common.protocol import limits
+from holdfast_common.protocol.batches import internal_request
 from holdfast_common.protocol.changes import DeleteTenant, SuspendTenant
 from holdfast_common.protocol.frames import (
     DELETED_VERSION,
@@ -24,9 +25,9 @@ from holdfast_common.protocol.levels import ERASURE_LEVEL
 from holdfast_common.protocol.limits import CLIENT_IDLE_MS
 from holdfast_common.protocol.messages import GroupRecord
 from holdfast_common.protocol.names import slot_of
-from holdfast_shard.machine import LockMachine, build_entry
+from holdfast_shard.machine import LockMachine, build_entry, move_records
 from holdfast_shard.machine.meta_state.quota_shares import Report
-from holdfast_shard.machine.move_records import ExportNames, ExportSlots
+from holdfast_shard.machine.move_records import ExportNames, ExportSlots, MovedDeletion, decode_import
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.shard.machine.key_driver import create as create_key
@@ -182,6 +183,23 @@ def test_export_that_loses_a_key_before_its_import_carries_the_deletion(level: i
     erase(source)
     assert target.step(source.machine.exported) == Status.OK, "an interrupted upgrade must not strand the slot"
     assert create_key(target.one, NAME).status in (Status.QUOTA_TTL, Status.UNREGISTERED)
+
+
+def test_entry_that_erases_many_tenants_reads_the_last_export_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    group, decoded = Group(), []
+    for tenant in (1, 2, TENANT):
+        group.client(tenant).mark(f"name-{tenant}", MarkKind.GATE)
+    assert len(group.export(slots=tuple(slot_of(tenant, f"name-{tenant}") for tenant in (1, 2, TENANT))).slots) == 3
+    shares = [QuotaShare(tenant, DELETED_VERSION, 0, 0, 0) for tenant in range(2, 50)]
+    group.entry(internal_request(Kind.ALLOT, [Options(quota_share=share) for share in shares]))
+    monkeypatch.setattr(move_records, "decode_import", lambda data: decoded.append(data) or decode_import(data))
+    while group.machine.has_backlog:
+        decoded.clear()
+        group.entry()
+        assert len(decoded) <= 1
+    rows = decode_import(group.machine.exported).rows
+    assert [row.tenant for row in rows if isinstance(row, MovedDeletion)] == [2, TENANT]
+    assert {row.tenant for row in rows if not isinstance(row, MovedDeletion)} == {1}
 
 
 class World:
