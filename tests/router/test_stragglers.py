@@ -22,6 +22,7 @@ from holdfast_common.protocol.messages import SlotTable
 from holdfast_common.protocol.text.addresses import split_address
 from holdfast_router.operations import bulkheads
 from holdfast_router.operations import recipe_requests as recipe
+from holdfast_router.operations.redis_keys import procedure
 from holdfast_router.operations.requests import (
     Acquire,
     Batch,
@@ -243,6 +244,28 @@ async def test_redis_holder_needs_no_group_whose_outage_the_router_has_yet_to_no
     async with listening(call.router, call.node.key) as dial, listening(fresh.router, call.node.key) as dial_fresh:
         assert await (await dial()).call(f"SET {name} mine NX PX 30000") == "+OK"
         assert await (await dial_fresh()).call(f"PEXPIRE {name} 60000") == ":1"
+
+
+async def test_redis_holder_passes_its_extension_that_is_stuck_in_the_slots_group(call, fresh, straggler, monkeypatch):
+    name, groups = f"{straggler[0]}key", fresh.router._groups
+    names = (f"other/{number}" for number in itertools.count())
+    in_slots_group = next(each for each in names if call.router.directory.locate(1, each)[0] == SLOTS_GROUP)
+    submit, is_stuck = groups.submit, asyncio.Event()
+
+    def submit_unless_hung(group, batch, **options):
+        return is_stuck.set() if group == SLOTS_GROUP else submit(group, batch, **options)
+
+    async with listening(call.router, call.node.key) as dial, listening(fresh.router, call.node.key) as dial_fresh:
+        assert await (await dial()).call(f"SET {name} mine NX PX 30000") == "+OK"
+        first, second = await dial_fresh(), await dial_fresh()
+        assert await first.call(f"DEL {in_slots_group}") == ":0"
+        monkeypatch.setattr(procedure, "may_ask_wrong_group", lambda *_: False)  # The group has just responded.
+        monkeypatch.setattr(groups, "submit", submit_unless_hung)
+        first.send(f"PEXPIRE {name} 60000")
+        await is_stuck.wait()
+        assert await second.call(f"PEXPIRE {name} 60000") == ":1"
+        assert (await second.call(f"PEXPIRE {name} 90000")).startswith("-TRYAGAIN"), "the first could shorten it"
+        assert await second.call(f"DEL {name}") == ":1"
 
 
 async def test_http_session_holds_a_straggler_while_the_slots_group_is_down(call, fresh, straggler):

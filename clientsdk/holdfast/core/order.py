@@ -25,9 +25,8 @@ class Write(Protocol):
     def is_abandoned(self) -> bool:
         """Whether the caller has stopped waiting, because the call was cancelled or timed out."""
 
-    @property
-    def names_grant(self) -> bool:
-        """Whether the write has a token, and so has no effect once that grant has ended."""
+    def may_pass(self, stranded: Write, /) -> bool:
+        """Return whether the earlier write ``stranded`` cannot undo this one by taking effect after it."""
 
     def issue(self) -> None:
         """Add the operation to its channel."""
@@ -43,7 +42,7 @@ class _WriteQueue:
         """The issued writes that may still take effect."""
         self.stranded: dict[Write, None] = {}
         """The writes that were sent to a silent group that does not have the name. They can take effect if the name
-        moves there, but its present grant has ended by then. So only writes without a token wait for them."""
+        moves there, so the writes that they could then undo wait for them."""
         self.kind = _MIXED_KINDS
         """The kind of the issued writes, if they all have the same kind and their order does not matter. Otherwise
         ``_MIXED_KINDS``."""
@@ -89,7 +88,7 @@ class WriteOrder:
                 del self.queues[name]
             return None
         write, kind = next(iter(queue.waiting.items()))
-        if queue.stranded and not write.names_grant:
+        if queue.stranded and not all(map(write.may_pass, queue.stranded)):
             return None
         if not queue.issued:
             queue.kind = kind if kind != ALONE and kind in COMMUTATIVE else _MIXED_KINDS
