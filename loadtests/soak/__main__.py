@@ -141,7 +141,6 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
     add("--operations", type=int, default=plan.OPERATIONS, help="fewest operations that pass (default: %(default)s)")
     add("--rate", type=float, default=10.0, help="speed of all users; 10 asks for about 3,400 operations per second")
     add("--connections", type=int, help="age the cluster with this many connections, instead of running Locust")
-    add("--segment-mib", type=int, help="has no effect, because the nodes always have their usual logs")
     add("--out", type=Path, help="directory for the results (default: a new one in load-reports/)")
     add("--again", type=Path, metavar="DIRECTORY", help="run nothing, and judge the results of an earlier soak")
     return parser.parse_args(words)
