@@ -38,7 +38,7 @@ from .share_rules import (
 )
 
 BACKLOG_STRIDE = 4
-"""One in this many of a group's unconfirmed shares comes from its backlog, so that neither kind can starve."""
+"""One in this many of a group's unconfirmed shares is a deletion or from its backlog, so that no kind can starve."""
 _VERSIONS_PER_MOVE = 2**28
 
 
@@ -128,7 +128,7 @@ class _Group:
 
     def unconfirmed_tenants(self) -> Iterator[int]:
         recent = iter(self.recent)
-        for tenant in _set_bits(self.backlog_bits):
+        for tenant in _set_bits(self.backlog_bits | self.deletion_bits):
             yield from islice(recent, BACKLOG_STRIDE - 1)
             yield tenant
         yield from recent
@@ -287,9 +287,10 @@ class QuotaShares:
         if group not in self._groups:
             return
         for tenant in self._groups[group].unconfirmed_tenants():
-            yield self.quota_share(tenant, group)
-        for tenant in _set_bits(self._groups[group].deletion_bits):
-            yield QuotaShare(tenant, DELETED_VERSION, *ZERO_AMOUNTS, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
+            if tenant in self._tenants:
+                yield self.quota_share(tenant, group)
+            else:
+                yield QuotaShare(tenant, DELETED_VERSION, *ZERO_AMOUNTS, waiters_per_lock=0, ttl_ms=0, metadata_bytes=0)
 
     def quota_share(self, tenant: int, group: int) -> QuotaShare:
         """Return the tenant's latest share in a group. Raise ``KeyError`` if the group is not in the tenant's pool."""

@@ -173,6 +173,17 @@ def test_new_groups_become_ready_while_tenants_are_created_and_shares_keep_chang
     assert all(map(world.meta.has_initial_shares, range(3, 9)))
 
 
+def test_groups_confirm_a_deletion_while_other_shares_keep_changing():
+    world = World(Random(1), [2], lossy=0)
+    deleted = world.add_tenant(FREE)
+    world.settle()
+    world.meta.remove(deleted)
+    for _ in range(4):
+        world.add_tenant(FREE)
+    world.exchange(window=4)
+    assert all(map(world.meta.knows_all_deletions, world.pool_of)), "no slot can move to a group until it does"
+
+
 def test_group_of_another_pool_can_neither_get_nor_confirm_a_share():
     world = World(Random(1), [2, 2], lossy=0)
     tenant = world.add_tenant(FREE, pool=1)

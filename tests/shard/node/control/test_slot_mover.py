@@ -221,7 +221,8 @@ async def test_no_slot_moves_to_a_group_that_could_grant_the_key_of_a_deleted_te
         delete_in_source()
     waiting = await world.run()
     assert create_key(target.client(), name).status == Status.MOVED
-    assert (waiting, world.meta.machine.move, source.machine.owns(slot_of(1, name))) == ({2: "catching_up"}, None, True)
+    assert (world.meta.machine.move, source.machine.owns(slot_of(1, name))) == (None, True)
+    assert waiting == {1: "catching_up", 2: "catching_up"}
     tell(target)
     world.meta.write(Kind.REPORT, Report(1, [target.machine.take_usage(1)]))
     assert await world.run() == {}
