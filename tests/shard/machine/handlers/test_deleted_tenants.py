@@ -185,6 +185,16 @@ def test_export_that_loses_a_key_before_its_import_carries_the_deletion(level: i
     assert create_key(target.one, NAME).status in (Status.QUOTA_TTL, Status.UNREGISTERED)
 
 
+def test_export_carries_a_deletion_from_before_the_upgrade() -> None:
+    source, target = Group(level=ERASURE_LEVEL - 1), Group(slots=())
+    assert create_key(source.one, NAME).status == Status.OK
+    delete(source, 1)
+    source.control(level=ERASURE_LEVEL)
+    assert source.export().slots
+    assert target.step(source.machine.exported) == Status.OK
+    assert create_key(target.one, NAME).status == Status.UNREGISTERED
+
+
 def test_entry_that_erases_many_tenants_reads_the_last_export_once(monkeypatch: pytest.MonkeyPatch) -> None:
     group, decoded = Group(), []
     for tenant in (1, 2, TENANT):
