@@ -73,7 +73,12 @@ async def _save(lock_id: str, name: str | None, data: bytes, client: holdfast.Cl
             f"HOLDFAST_LOCK_ID belongs to the lock {grant.name!r}, not to {name!r}: leave out the name, or write: "
             f"{_save_line(name or 'NAME')}"
         )
-    result = await save_by_token(client._transport, grant.name, grant.token, data, 1, may_renumber=True)
+    send = partial(save_by_token, client._transport, grant.name, grant.token, data, may_renumber=True)
+    result = await send(1)
+    if result == 1:
+        # This may have counted as a retry of the hold's first save, if that had the same data. Use up the next number
+        # too, because an earlier command's save with that number may still be on its way.
+        result = await send(2)
     if not isinstance(result, int):
         raise CommandError(Exit.NO, f"lock {grant.name!r} is no longer held under token {grant.token}: stop the work")
 

@@ -147,9 +147,8 @@ async def test_abandoned_saves_never_undo_a_later_one_of_another_lock_object(
         assert await first.load_checkpoint() == b"later"
 
 
-@pytest.mark.parametrize("later", [b"later", b"first"])
 async def test_late_save_after_a_refused_one_does_not_undo_another_clients_save(
-    sim: Simulation, client: Client, other: Client, wire: Wire, later: bytes
+    sim: Simulation, client: Client, other: Client, wire: Wire
 ) -> None:
     async with client.lock("a", ttl=600) as lock:
         await lock.save_checkpoint("first")
@@ -159,10 +158,10 @@ async def test_late_save_after_a_refused_one_does_not_undo_another_clients_save(
         late = asyncio.create_task(lock.save_checkpoint("late"))
         await sim.advance(0.1)
         late.cancel()
-        number = await checkpoint.save(other._transport, "a", lock.token, later, 1, may_renumber=True)
+        assert await checkpoint.save(other._transport, "a", lock.token, "later", 1, may_renumber=True) == 2
         await sim.heal(client)
         await sim.advance(5)
-        assert (await lock.load_checkpoint(), number) == (later, 2)
+        assert await lock.load_checkpoint() == b"later"
 
 
 async def test_own_saves_need_one_request_each(client: Client, wire: Wire) -> None:

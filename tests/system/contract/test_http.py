@@ -381,7 +381,7 @@ async def test_etag_changes_with_the_checkpoint_but_not_with_a_repeated_save(htt
     token = (await acquired(http, "tagged-save"))["token"]
     statuses = [
         await status_after(http, "tagged-save", "checkpoint", token=token, sequence=sequence, data=data)
-        for sequence, data in ((1, "a"), (2, "b"), (3, "b"), (4, ""))
+        for sequence, data in ((1, "a"), (2, "b"), (2, "b"), (3, ""))
     ]
     assert statuses == [200, 200, 304, 200]
 

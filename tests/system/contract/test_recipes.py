@@ -311,9 +311,10 @@ async def test_grpc_saves_binary_data(cluster, sdk, name):
 
 async def test_refused_save_keeps_the_checkpoint(call, sdk, name):
     grant = {"lock_id": (await call("acquire", name=name))["lock_id"]}
-    await call("checkpoint", **grant, sequence=5, data="kept")
-    for sequence, data in ((4, "late"), (5, "late"), (5, "kept")):
-        facts = await refused("conflict", call("checkpoint", **grant, sequence=sequence, data=data))
+    for _ in range(2):
+        await call("checkpoint", **grant, sequence=5, data="kept")
+    for sequence in (4, 5):
+        facts = await refused("conflict", call("checkpoint", **grant, sequence=sequence, data="late"))
         assert (facts["highest_sequence"], facts["definite"]) == ("5", "true")
     for fields in ({}, {"sequence": 0}, {"sequence": 2**53}):
         await refused("invalid-argument", call("checkpoint", **grant, **fields, data="x"))

@@ -57,8 +57,7 @@ class Checkpoints:
         mark = lock.mark(CHECKPOINT)
         stored = b"" if mark is None else mark.data
         if sequence <= hold.last_save:
-            # What looks like a retry may be another client's save, which must use up the number of any late one.
-            return busy(token=hold.last_save)
+            return DONE if sequence == hold.last_save and data == stored else busy(token=hold.last_save)
         if len(data) > len(stored) and tenant.number in lock_table.paused:
             return refused_for_memory(tenant, RESOURCE_HELD)
         refusal = mark_quota_error(lock_table, tenant) if data and mark is None else None

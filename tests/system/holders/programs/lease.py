@@ -165,17 +165,9 @@ def work(lease):
     return True
 
 
-def save(lease, data, sequence):
-    try:
-        lease.repeat(lambda: lease.save_checkpoint(data, sequence), PATIENCE_S)
-    except Refused as error:
-        if error.code != "conflict":  # Only an earlier attempt of this save can have used its number.
-            raise
-
-
 def save_late(lease):
     try:
-        save(lease, "late", 2)
+        lease.repeat(lambda: lease.save_checkpoint("late", 2), PATIENCE_S)
     except Refused as error:
         return "refused" if error.code == "lock-lost" else error.code
     return "ok"
@@ -191,7 +183,7 @@ def hold(lease):
     report("granted", lease.token)
     if SAVES:
         loaded = lease.repeat(lease.load_checkpoint, PATIENCE_S)
-        save(lease, str(lease.token), 1)
+        lease.repeat(lambda: lease.save_checkpoint(str(lease.token), 1), PATIENCE_S)
         report("saved", loaded)
     was_kept = work(lease)
     if SAVES and not was_kept:
