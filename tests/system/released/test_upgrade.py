@@ -136,8 +136,11 @@ def test_release_with_a_new_level_can_be_rolled_back_until_the_cluster_is_upgrad
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_used_cluster_keeps_its_locks_through_upgrades_a_rollback_and_a_lost_disk(tmp_path, short_path):
-    """Each release takes over the other's snapshots and long logs, while the SDKs of both work."""
+def test_used_cluster_keeps_its_locks_through_upgrades_a_rollback_a_lost_disk_and_growth(tmp_path, short_path):
+    """Each release takes over the other's snapshots and long logs, while the SDKs of both work.
+
+    The programs with today's SDK keep the same grants from start to end. The others do so until they are upgraded.
+    """
 
     def check_locks():
         for worker in workers:
@@ -165,10 +168,19 @@ def test_used_cluster_keeps_its_locks_through_upgrades_a_rollback_and_a_lost_dis
 
         servers.install(TODAY, SERVERS)
         agent.install(ROOT)
+        check_locks()
+        for worker in workers[::2]:
+            worker.end()
+        workers[::2] = [Worker(servers, TODAY), Worker(servers, TODAY, HOLDFAST_URL=agent.url)]
         raise_level(servers)
         check_locks()
 
         servers.replace_disk(2, successor=4)
+        check_locks()
+
+        groups = servers.result_of("cluster", "set", "--groups", "3", "--yes")["groups"]
+        assert [group["slots"] // 1365 for group in groups[1:]] == [1, 1, 1]
+        assert sum(group["stragglers"] for group in groups[1:]) > HELD // 4
         check_locks()
         servers.stop("node-1")  # Each group now needs the new node.
         check_locks()
