@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import holdfast
+import holdfast.admin
 from holdfast.cluster.status import GroupStatus, fetch_status
+from holdfast_common.protocol.admin.cluster import ClusterInfo
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
@@ -24,6 +26,8 @@ CRASHES = Path(__file__).with_name("crashes")
 NODES = (1, 2, 3)
 MOVE_STEPS = ("paused", "exported", "imported")
 """The steps of a slot move after which a cluster was killed. Each is also the name of that cluster's folder."""
+FOLLOWING = "following"
+"""The folder of a cluster that was killed between the export and the import of a straggler, from 0.13.0 on."""
 HOUR_MS = 3_600_000
 GATE_TOKEN = 7
 TAIL_NAMES = [f"tail/{number:02}" for number in range(12)]
@@ -92,6 +96,10 @@ class Cluster:
             return replicas if (len(replicas), len(states), leaders) == (len(NODES) * groups, groups, groups) else []
 
         return wait_until(equal_replicas, "the replicas to have equal digests", 90, interval_s=0.2)
+
+    async def settled(self) -> ClusterInfo:
+        async with holdfast.admin.connect(self.url, self.keys["operator"], timeout=60) as admin:
+            return await admin.wait_until_settled(timeout=180)
 
     def post_once(self, path: str, **body: object) -> tuple[int, Any] | None:
         """Return the HTTP status and the body of the response, or None if the cluster is unavailable."""

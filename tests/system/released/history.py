@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast_common.protocol.history import FindOwners, Owner, Record, RecordKind
-from holdfast_common.protocol.records import decode_incident, decode_stored_trace
+from holdfast_common.protocol.records import decode_incident, decode_stored_run, decode_stored_trace
 from holdfast_common.protocol.tenants import OPERATOR
 from holdfast_router.history.episodes import decode_event, decode_state
 from holdfast_router.history.readings import DAY_MS, decode_midnight, decode_reading
@@ -22,6 +22,8 @@ DECODERS = {
     RecordKind.USAGE: decode_reading,
     RecordKind.HOURLY_USAGE: decode_reading,
     RecordKind.EVENT: decode_event,
+    RecordKind.RUN: decode_stored_run,
+    RecordKind.FAILED_RUN: decode_stored_run,
     RecordKind.CLUSTER_STATE: decode_state,
 }
 

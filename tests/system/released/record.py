@@ -9,6 +9,7 @@ from __future__ import annotations
 import lzma
 import sys
 import zlib
+from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -19,7 +20,17 @@ from unittest import mock
 import msgspec
 
 from holdfast_common.protocol import changes, usage
-from holdfast_common.protocol.frames import ENDED_BY_OWNER, Kind, OperationBatch, Options, Reason, Stamped, encode
+from holdfast_common.protocol.frames import (
+    COUNTED_PART,
+    ENDED_BY_OWNER,
+    FURTHER_PART,
+    Kind,
+    OperationBatch,
+    Options,
+    Reason,
+    Stamped,
+    encode,
+)
 from holdfast_common.protocol.levels import (
     CALL_COUNTS_LEVEL,
     NEWEST,
@@ -27,6 +38,7 @@ from holdfast_common.protocol.levels import (
     POOLS_AND_KEY_EXPIRY_LEVEL,
     PORTABLE_TEXT_LEVEL,
     RESTRICTING_LEVEL,
+    SPLIT_SLOTS_LEVEL,
 )
 from holdfast_common.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast_common.protocol.redis_keys import HASH_PREFIX, KeyType
@@ -39,7 +51,7 @@ from tests.shard.machine import traces
 from tests.shard.machine.lockstep import World
 
 LOGS = Path(__file__).with_name("logs")
-TRACES = 60
+TRACES = 80
 CHANGES = 300
 EVERY = 16
 """The number of entries between two recorded digests."""
@@ -55,6 +67,14 @@ RARE_STEPS = (
     trace_steps.Do(Kind.UPDATE, name=1, options=Options(mode=int(KeyType.STRING), metadata=b"second", steal=True)),
 )
 """The start of one log. Random steps seldom make these operations succeed."""
+NO_PREFIX = trace_steps.NAMES.index("")
+UNFINISHED_STEPS = (
+    trace_steps.Rise(),
+    trace_steps.Do(Kind.CLAIM, 0, NO_PREFIX, options=Options(cursor="a", limit=COUNTED_PART)),
+    trace_steps.Do(Kind.CLAIM, 1, NO_PREFIX, wait=60_000, options=Options(cursor="a", limit=FURTHER_PART)),
+    trace_steps.Move("pause", (trace_steps.NAMES.index("a"),), 4000, splits=True),
+)
+"""A log that ends while a part of a claim waits and a name is paused, so that its snapshot has both."""
 ANSWERS_AT, PAGES_AT = 4, 11
 """The positions of the plain and the packed responses in a client's row of a snapshot."""
 
@@ -111,6 +131,9 @@ def steps_of(seed: int) -> list[Any]:
     if seed % 5 == 4:
         make = traces.restrictions_trace if seed % 2 else traces.pauses_trace
         drawn = [*make(Random(seed), 80), trace_steps.Rise()]
+    if seed % 7 >= 5:
+        make = traces.checkpoints_trace if seed % 2 else traces.splitting_trace
+        drawn = [*make(Random(seed), 80), trace_steps.Rise()]
     steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
     if seed % 4 == 1:
         steps = [with_hash(step) for step in steps]
@@ -122,7 +145,7 @@ def steps_of(seed: int) -> list[Any]:
     return [*RARE_STEPS, *steps] if seed == 0 else steps
 
 
-def locks(seed: int) -> dict[str, Any]:
+def locks(steps: Sequence[Any]) -> dict[str, Any]:
     """Record a lock log and its digests from a live replica. No replica restored from a snapshot is involved."""
     log: list[Entry] = []
     digests: dict[int, bytes] = {}
@@ -137,7 +160,7 @@ def locks(seed: int) -> dict[str, Any]:
 
     with mock.patch.object(LockMachine, "apply", noting):
         world = World(compared=False)
-        world.run(steps_of(seed))
+        world.run(steps)
     genesis = world.genesis
     born = [
         genesis.cluster,
@@ -215,6 +238,12 @@ def change_of(rng: Random, machine: MetaMachine, number: int) -> changes.Change:
             ),
             changes.SetClusterWithPools(new_tenant_pool=pool),
         ]
+    if machine.level >= SPLIT_SLOTS_LEVEL:
+        made += [
+            changes.SuspendTenantWithReason(named, rng.choice(["unpaid bill", "r" * 257, *LABELS])),
+            changes.CreateKey(rng.choice(["operator", named]), key_of(rng, "sign-up", KeyRole.TENANTS)),
+            changes.SetClusterWithSplits(groups=rng.randrange(4), pool=rng.choice([None, "p1"])),
+        ]
     actor = machine.tenancy.tenants[0].keys[0].id if rng.random() < 0.7 else rng.choice(keys)
     id_ = rng.choice([number, number, number, max(number - 3, 0)]).to_bytes(16, "big")
     expected = rng.choice([0, 0, 0, tenant.version, 1])
@@ -280,7 +309,8 @@ def write(logs: dict[str, list[dict[str, Any]]], path: str | Path) -> None:
 
 
 def main(path: str | Path | None = None) -> None:
-    found = {"locks": [locks(seed) for seed in range(TRACES)], "meta": [meta(seed) for seed in range(3)]}
+    lock_steps = [*map(steps_of, range(TRACES)), UNFINISHED_STEPS]
+    found = {"locks": [locks(steps) for steps in lock_steps], "meta": [meta(seed) for seed in range(3)]}
     write(found, path or LOGS / f"level-{NEWEST}.xz")
 
 

@@ -4,8 +4,10 @@ Run this once for each release. It writes ``crashes/VERSION.tar.xz``, with these
 
 - ``tails``: three nodes whose logs differ. One is behind, and one has acquires that were never committed
 - ``paused``, ``exported`` and ``imported``: the same cluster while it gains a group, after each step of a slot move
-- ``exported.backup``: a backup from the directories in ``exported``, in which no group owns the moving slots
-- ``expected.json``: the API keys, the grants, the handle of an HTTP session, the gates and the roles of the nodes
+  that leaves stragglers behind, and carries checkpoints, jobs and the deletion of a tenant
+- ``following``: the same cluster with its new group, after the export of a straggler that has become free
+- ``exported.backup`` and ``following.backup``: backups from those folders, in which no group has the moving names
+- ``expected.json``: the API keys, the grants, the handle of an HTTP session, the marks and the roles of the nodes
 
 0.1.0 and 0.4.0 cannot move slots, so their files have only ``tails``. Their nodes ran with a threshold for snapshots
 of 1 KiB instead of 64 MiB, so that these small directories have snapshots too.
@@ -23,6 +25,7 @@ import tarfile
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir, closing
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
@@ -32,14 +35,17 @@ from holdfast_common.protocol.names import slot_of
 from tests.support import offline
 from tests.support.polling import wait_until
 
-from .crashes import CRASHES, GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster
-from .record_samples import command, hide_host_name, without_owner
-from .samples import PORTS, reserved_ports
+from .crashes import CRASHES, FOLLOWING, GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster
+from .record_samples import command, hide_host_name, make_sweep_due, without_owner
+from .samples import LAST_SAVE, PORTS, checkpoints_of, jobs_of, reserved_ports
 
 SHOP = 2
 """The number of the first tenant that is created."""
 GATES = 1000
 """Enough gates for some of them to be in the slots of any move."""
+LOW_SLOTS = 128
+"""The first move takes the lowest slots that one group gives up, and so about a sixth of these."""
+BACKED_UP = ("exported", FOLLOWING)
 STOP_AT_STEP = """
 import json, logging, os, signal
 handle = logging.Logger.handle
@@ -74,6 +80,38 @@ async def set_gates(cluster: Cluster) -> list[str]:
     async with holdfast.connect(cluster.url, cluster.keys["shop"], timeout=60) as client:
         await asyncio.gather(*(client.gate(name, GATE_TOKEN) for name in names))
     return names
+
+
+def names_in_low_slots(prefix: str) -> list[str]:
+    names = (f"{prefix}/{number}" for number in count())
+    return list(islice((name for name in names if slot_of(SHOP, name) < LOW_SLOTS), 24))
+
+
+async def run_jobs(cluster: Cluster) -> dict[str, Any]:
+    """Run jobs that save a checkpoint, and return their states."""
+    async with holdfast.connect(cluster.url, cluster.keys["shop"], timeout=60) as client:
+        for name in names_in_low_slots("job"):
+            async with client.once(name, schedule="@yearly", timezone="UTC") as run:
+                await run.save_checkpoint(name)
+    async with holdfast.admin.connect(cluster.url, cluster.keys["operator"], timeout=60) as admin:
+        return await jobs_of(admin, "job/")
+
+
+def keep_locks(cluster: Cluster) -> list[dict[str, Any]]:
+    """Acquire locks and save their checkpoints. Return the grants."""
+    grants = [cluster.post("/v1/acquire", name=name, ttl_ms=HOUR_MS) for name in names_in_low_slots("kept")]
+    for grant in grants:
+        cluster.post("/v1/checkpoint", lock_id=grant["lock_id"], sequence=LAST_SAVE, data=grant["name"])
+    return grants
+
+
+async def erase_tenant(cluster: Cluster) -> None:
+    async with holdfast.admin.connect(cluster.url, cluster.keys["operator"], timeout=60) as admin:
+        cluster.keys["erased"] = (await admin.create_tenant("erased")).api_key
+        async with holdfast.connect(cluster.url, cluster.keys["erased"], timeout=60) as client:
+            await client.offer(*(f"private/{number}" for number in range(10)))
+        await admin.suspend_tenant("erased")
+        await admin.delete_tenant("erased")
 
 
 async def add_group(cluster: Cluster) -> None:
@@ -116,9 +154,20 @@ def crash_with_unequal_tails(cluster: Cluster) -> dict[str, Any]:
     return {"session": session, "grants": grants, "nodes": nodes, "tail": tail_of(cluster.data, ahead)}
 
 
-def crash_during_move(cluster: Cluster, gates: list[str]) -> dict[str, list[str]]:
-    """Write a folder for each step of a move, and return the gates that were moving at each."""
-    moving, file = {}, Path("moving.json")
+def crash_at_step(cluster: Cluster, folder: str) -> list[int]:
+    """Wait until the controller has frozen, kill the cluster and write the folder. Return the slots of the move."""
+    file = Path("moving.json")
+    wait_until(file.exists, f"the controller to log {os.environ['STOP_AT']!r}", 120)
+    cluster.close()
+    shutil.copytree(cluster.data, folder)
+    slots: list[int] = json.loads(file.read_text())
+    file.unlink()
+    return slots
+
+
+def crash_during_move(cluster: Cluster) -> dict[str, list[int]]:
+    """Write a folder for each step of a move, and return the slots that were moving at each."""
+    moving: dict[str, list[int]] = {}
     for step in MOVE_STEPS:
         os.environ["STOP_AT"] = f"{step} slots"
         cluster.start_nodes(*NODES)
@@ -126,14 +175,24 @@ def crash_during_move(cluster: Cluster, gates: list[str]) -> dict[str, list[str]
             cluster.start_router()
             cluster.wait_for_equal_digests(3)
             asyncio.run(add_group(cluster))
-        wait_until(file.exists, f"the controller to have {step} slots", 120)
-        cluster.close()
-        shutil.copytree(cluster.data, step)
-        slots = json.loads(file.read_text())
-        file.unlink()
-        moving[step] = [name for name in gates if slot_of(SHOP, name) in slots]
-    command("backup", "exported.backup", *(f"--data=exported/node-{node}" for node in NODES))
+        moving[step] = crash_at_step(cluster, step)
     return moving
+
+
+def crash_while_following(cluster: Cluster, straggler: dict[str, Any]) -> None:
+    """Let the cluster settle. Then release a straggler's grant, and write the folder ``following``."""
+    del os.environ["STOP_AT"]
+    cluster.start_nodes(*NODES)
+    cluster.start_router()
+    wait_until(cluster.replicas, "the router", 90, interval_s=0.2)
+    assert asyncio.run(cluster.settled()).settled
+    cluster.wait_for_equal_digests(4)
+    cluster.kill(*NODES)
+    os.environ["STOP_AT"] = "exported slots"
+    cluster.start_nodes(*NODES)
+    cluster.wait_for_equal_digests(4)
+    cluster.post("/v1/release", lock_id=straggler["lock_id"])
+    assert crash_at_step(cluster, FOLLOWING) == [slot_of(SHOP, straggler["name"])]
 
 
 def record() -> dict[str, Any]:
@@ -144,8 +203,24 @@ def record() -> dict[str, Any]:
         cluster.wait_for_equal_digests(3)
         asyncio.run(create_shop(cluster))
         gates = asyncio.run(set_gates(cluster))
-        expected = {"keys": cluster.keys, "gates": gates, **crash_with_unequal_tails(cluster)}
-        return expected | {"moving": crash_during_move(cluster, gates)}
+        jobs, kept = asyncio.run(run_jobs(cluster)), keep_locks(cluster)
+        saved = [*jobs, *(grant["name"] for grant in kept)]
+        checkpoints = asyncio.run(checkpoints_of(cluster.url, cluster.keys["shop"], saved))
+        asyncio.run(erase_tenant(cluster))
+        expected = {"keys": cluster.keys, "gates": gates, "jobs": jobs, "checkpoints": checkpoints}
+        expected |= crash_with_unequal_tails(cluster)
+        slots = crash_during_move(cluster)
+        follower, *stragglers = (grant for grant in kept if slot_of(SHOP, grant["name"]) in slots["exported"])
+        assert stragglers, "the first move must leave several kept names behind"
+        crash_while_following(cluster, follower)
+    for folder in BACKED_UP:
+        command("backup", f"{folder}.backup", *(f"--data={folder}/node-{node}" for node in NODES))
+    moving = {step: [name for name in gates if slot_of(SHOP, name) in slots[step]] for step in MOVE_STEPS}
+    return expected | {
+        "grants": expected["grants"] + kept,
+        "moving": moving | {FOLLOWING: [follower["name"]]},
+        "stragglers": [grant["name"] for grant in stragglers],
+    }
 
 
 def main(version: str) -> None:
@@ -155,8 +230,11 @@ def main(version: str) -> None:
         with Path("sitecustomize.py").open("a") as file:
             file.write(STOP_AT_STEP)
         Path("expected.json").write_text(json.dumps(record(), indent=1))
+        folders = ("tails", *MOVE_STEPS, FOLLOWING)
+        # A test would otherwise meet a sweep only from the next period on.
+        make_sweep_due(Path(folder, f"node-{node}") for folder in folders for node in NODES)
         with tarfile.open(CRASHES / f"{version}.tar.xz", "w:xz") as archive:
-            for name in ("tails", *MOVE_STEPS, "exported.backup", "expected.json"):
+            for name in (*folders, *(f"{folder}.backup" for folder in BACKED_UP), "expected.json"):
                 archive.add(name, filter=without_owner)
 
 

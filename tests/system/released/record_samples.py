@@ -3,7 +3,7 @@
 Run this once for each release, on Linux. It writes ``samples/VERSION.tar.xz``, with these contents:
 
 - ``cluster``: the directory of a local cluster that has gained a node, a group and a pool, and has had a disk replaced
-  as 0.12.0 did it, and an audit file trimmed
+  as 0.12.0 did it, and an audit file trimmed. It has stragglers, and its new node has swept its files
 - ``cluster.backup``: a backup of that cluster
 - ``founded`` and ``refounded``: the settings, record and node of ``holdfast init``, without and with that backup
 - ``machine``: like ``founded``, but with three processes, of which the last is removed. Its journals have pauses,
@@ -30,13 +30,14 @@ import tarfile
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack, chdir, closing, contextmanager, suppress
 from itertools import combinations
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import httpx
 import msgspec
 import pytest
 import redis
@@ -49,6 +50,7 @@ from holdfast_agent.reload import STATE_FD_VARIABLE
 from holdfast_agent.saved import Passed, SavedAgent
 from holdfast_common.protocol.security.join_tokens import new_join_token
 from holdfast_shard.formation import REMOVED_MARKER_FILE
+from holdfast_shard.node import sweeps
 from holdfast_shard.node.audit_space import trim
 from holdfast_shard.node.audit_space.room import AUDIT_FILE
 from holdfast_shard.node.cluster.late_start import LATE_AFTER_S, note_late_start
@@ -64,7 +66,10 @@ from tests.support.replacement import replace_node
 from ..integration.running import HOLDFAST
 from .history import served_by
 from .samples import (
+    FAILED_JOB,
     FURTHER_PORTS,
+    KEPT_NAMES,
+    LAST_SAVE,
     LONE_NODE,
     LOST_NAMES,
     NAMES,
@@ -72,10 +77,13 @@ from .samples import (
     PORTS,
     PREFIXES,
     RESTORE_OPTIONS,
+    RUNNING_JOB,
     SAMPLES,
+    SAVED_NAMES,
     SCHEDULED_JOB,
     audit_numbers,
     contents,
+    count_stragglers,
     has_restriction,
     initialized,
     named,
@@ -128,6 +136,21 @@ print(flush=True)
 sys.stdin.read()
 """
 """A script that holds locks until it is killed."""
+RUNNER = f"""
+import sys, holdfast.sync
+with holdfast.sync.connect() as client, client.once("{RUNNING_JOB}", schedule="@yearly", timezone="UTC", ttl={HOUR_S}):
+    print(flush=True)
+    sys.stdin.read()
+"""
+"""A script that runs a job until it is killed."""
+WAITER = """
+import asyncio, holdfast
+async def main():
+    async with holdfast.connect(held_by="agent") as client:
+        await asyncio.gather(*(client.lock("agent/held").acquire() for _ in range(2)))
+asyncio.run(main())
+"""
+"""A script that waits twice for a lock whose queue has room for one waiter."""
 
 
 class SampleCluster(LocalCluster):
@@ -148,14 +171,19 @@ def command(*arguments: str | Path, **settings: str) -> None:
     subprocess.run([HOLDFAST, *arguments], env={**os.environ, **settings}, check=True, timeout=300)
 
 
-def fill_with_sdk(url: str, key: str, prefix: str) -> None:
-    """Store locks, a session, marks and history under the prefix."""
+def run_and_kill(url: str, key: str, script: str, *arguments: str) -> None:
+    """Run a script until it prints a line."""
     environment = {**os.environ, "HOLDFAST_URL": url, "HOLDFAST_API_KEY": key}
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", HOLDER, prefix], env=environment, **pipes) as holder:
+    with subprocess.Popen([sys.executable, "-c", script, *arguments], env=environment, **pipes) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline()
         holder.kill()
+
+
+def fill_with_sdk(url: str, key: str, prefix: str) -> None:
+    """Store locks, a session, marks and history under the prefix."""
+    run_and_kill(url, key, HOLDER, prefix)
     with holdfast.sync.connect(url, key, timeout=60) as client:
         client.gate(f"{prefix}/gate", 7)
         client.offer(f"{prefix}/offer")
@@ -173,8 +201,37 @@ def fill(cluster: LocalCluster, key: str, prefix: str) -> None:
         assert all(keys.expire(f"{prefix}/{kind}", HOUR_S) for kind in ("hash", "zset"))
 
 
-async def grow(cluster: LocalCluster) -> dict[str, str]:
-    """Fill the cluster before and after it gains a node and a group, and add a pool. Return the API keys."""
+def save_checkpoints(cluster: LocalCluster, key: str) -> dict[str, str]:
+    """Give the kept and the saved names a checkpoint. Return the handle of each lock that stays held."""
+    handles = {}
+    with httpx.Client(base_url=cluster.http_url, headers={"Authorization": f"Bearer {key}"}, timeout=60) as http:
+        for name in KEPT_NAMES:
+            grant = http.post("/v1/acquire", json={"name": name, "ttl_ms": 1000 * HOUR_S}).raise_for_status()
+            handles[name] = grant.json()["lock_id"]
+            save = {"lock_id": handles[name], "sequence": LAST_SAVE, "data": name}
+            http.post("/v1/checkpoint", json=save).raise_for_status()
+    with holdfast.sync.connect(cluster.url, key, timeout=60) as client:
+        for name in SAVED_NAMES:
+            with client.lock(name) as lock:
+                lock.save_checkpoint(name)
+    return handles
+
+
+async def erase_tenant(cluster: LocalCluster) -> str:
+    """Delete a tenant that has every kind of row, and return its API key. Later moves pass the deletion on."""
+    async with cluster.admin() as admin:
+        key = (await admin.create_tenant("erased")).api_key
+        fill(cluster, key, "private")
+        await admin.suspend_tenant("erased")
+        await admin.delete_tenant("erased")
+    return key
+
+
+async def grow(cluster: LocalCluster) -> dict[str, Any]:
+    """Fill the cluster before and after it gains a node and a group, and add a pool.
+
+    Return the API keys, the handles of the kept names and the number of stragglers.
+    """
     async with cluster.admin() as admin:
         key = (await admin.create_tenant("shop", display="Shop", rate=500)).api_key
         await admin.create_key("shop", name="reports", role="read")
@@ -182,6 +239,8 @@ async def grow(cluster: LocalCluster) -> dict[str, str]:
         rotated = await admin.create_key("shop", name="expiring", expires=10 * YEAR_S)
         await admin.rotate_key(rotated.key.id, overlap=9 * YEAR_S)
         fill(cluster, key, PREFIXES[0])
+        handles = save_checkpoints(cluster, key)
+        erased = await erase_tenant(cluster)
         cluster.add_node((await admin.create_join_token(ttl=None)).token, timeout_s=120)
         assert (await admin.wait_until_settled(timeout=300)).settled
         await admin.set_cluster(groups=3)
@@ -191,11 +250,21 @@ async def grow(cluster: LocalCluster) -> dict[str, str]:
         assert (await admin.wait_until_settled(timeout=300)).settled
         pooled = (await admin.create_tenant("pooled", pool="second")).api_key
         fill(cluster, pooled, PREFIXES[1])
-    return {"shop": key, "pooled": pooled, "expired": expired.api_key, "operator": cluster.operator_key}
+        stragglers = await count_stragglers(admin)
+    assert stragglers > 3, "a kept name must have stayed behind, and the holder script has only three locks"
+    keys = {"shop": key, "pooled": pooled, "expired": expired.api_key, "erased": erased}
+    return {"keys": keys | {"operator": cluster.operator_key}, "handles": handles, "stragglers": stragglers}
 
 
-async def change_tenants(cluster: LocalCluster) -> str:
-    """Apply the tenants file, delete one tenant and suspend another. Return the API key of the suspended one."""
+def make_sweep_due(directories: Iterable[Path]) -> None:
+    """Date the last sweep of these stopped nodes back, so that they sweep at their next start."""
+    for directory in directories:
+        (file,) = directory.glob(f"{sweeps.PREFIX}*")
+        file.rename(file.with_name(f"{sweeps.PREFIX}0"))
+
+
+async def change_tenants(cluster: LocalCluster) -> dict[str, str]:
+    """Apply the tenants file, delete one tenant, suspend another, and add a limited operator. Return the new keys."""
     command("tenant", "apply", "tenants.toml", **cluster.environment)
     async with cluster.admin() as admin:
         await admin.create_tenant("gone", display="Gone")
@@ -203,7 +272,16 @@ async def change_tenants(cluster: LocalCluster) -> str:
         await admin.delete_tenant("gone")
         key = (await admin.create_tenant("paused")).api_key
         await admin.suspend_tenant("paused", reason="unpaid bill")
-    return key
+        await admin.set_tenant("default", waiters_per_lock=1)
+        return {"paused": key, "sign-up": (await admin.create_key("operator", name="sign-up", role="tenants")).api_key}
+
+
+async def cause_throttling(cluster: LocalCluster) -> None:
+    async with cluster.admin() as admin:
+        key = (await admin.create_tenant("throttled", rate=2, burst=2)).api_key
+    async with holdfast.connect(cluster.url, key, timeout=60) as client:
+        await asyncio.gather(*(client.get(f"read/{number}") for number in range(6)))
+        await client.get("read/last")
 
 
 async def cause_refusal(cluster: LocalCluster) -> str:
@@ -222,12 +300,17 @@ async def cause_refusal(cluster: LocalCluster) -> str:
     return key
 
 
-def run_scheduled_job(url: str, key: str) -> None:
-    with (
-        holdfast.sync.connect(url, key, timeout=60) as client,
-        client.once(SCHEDULED_JOB, schedule="@yearly", timezone="Europe/Berlin"),
-    ):
-        pass
+async def run_jobs(cluster: LocalCluster, key: str) -> dict[str, int | None]:
+    """Let one job succeed, one fail and one keep running. Return the start of each run."""
+    async with holdfast.connect(cluster.url, key, timeout=60) as client:
+        async with client.once(SCHEDULED_JOB, schedule="@yearly", timezone="Europe/Berlin"):
+            pass
+        with suppress(KeyError):
+            async with client.once(FAILED_JOB, schedule="@yearly", timezone="UTC", retry=True):
+                raise KeyError
+    run_and_kill(cluster.url, key, RUNNER)
+    async with cluster.admin() as admin:
+        return {job.name: job.started_ms for job in (await admin.jobs("shop", "jobs/")).jobs}
 
 
 def cause_incidents(cluster: LocalCluster, key: str) -> None:
@@ -295,7 +378,7 @@ def keep_history(data: Path) -> dict[str, Any]:
 
 
 def reload_agent(cluster: LocalCluster) -> Any:
-    """Reload an agent that has a held, an awaited and an idle lock, and return the state that it has passed on."""
+    """Reload an agent that has a held and an idle lock, and a queued and a held-back acquire. Return its state."""
     Path("agent.py").write_text(AGENT)
     socket, state = Path("agent.sock").absolute(), Path("agent.state")
     start = [sys.executable, "agent.py", "agent", "--listen", socket]
@@ -304,9 +387,8 @@ def reload_agent(cluster: LocalCluster) -> Any:
         wait_until(socket.exists, "the agent", 60)
         client = stack.enter_context(holdfast.sync.connect(f"holdfast+unix://{socket}", cluster.api_key))
         stack.enter_context(client.lock("agent/held", ttl=60, metadata=b"order 7"))
-        waiting = [sys.executable, "-c", "import holdfast.sync as s; s.connect().lock('agent/held').acquire()"]
         environment = {**os.environ, **cluster.environment, "HOLDFAST_URL": f"holdfast+unix://{socket}"}
-        waiter = stack.enter_context(subprocess.Popen(waiting, env=environment))
+        waiter = stack.enter_context(subprocess.Popen([sys.executable, "-c", WAITER], env=environment))
         stack.callback(waiter.kill)
         wait_until(lambda: client.get("agent/held").waiters == 1, "the waiter", 60)
         for _ in range(3):
@@ -316,6 +398,7 @@ def reload_agent(cluster: LocalCluster) -> Any:
     passed = msgspec.msgpack.decode(state.read_bytes(), type=Passed)
     saved = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
     assert any(key.idle for key in saved.keys), "the lock was not idle during the reload: record again"
+    assert any(not lock.hold.seq for each in saved.callers for lock in each.process.own), "no acquire was held back"
     return named(saved)
 
 
@@ -417,24 +500,29 @@ def record() -> None:
     Path("tenants.toml").write_text(TENANTS)
     data = Path("cluster")
     with started(SampleCluster(data, history_interval=2)) as cluster:
-        keys = asyncio.run(grow(cluster))
+        expected = asyncio.run(grow(cluster))
+    keys = expected["keys"]
+    (joined,) = (file.parent for file in data.glob("*/joined"))
+    make_sweep_due([joined])  # The other nodes keep their whole journals.
     time.sleep(5)  # The history notes an outage of all routers only if it is longer than a round.
     # A new router takes an hourly reading of the usage.
     with started(SampleCluster(data, history_interval=2, trace_ratio=1)) as cluster:
-        keys["paused"] = asyncio.run(change_tenants(cluster))
+        wait_until(lambda: not (joined / f"{sweeps.PREFIX}0").exists(), "the sweep", 60)
+        keys |= asyncio.run(change_tenants(cluster))
         asyncio.run(cause_downtime(cluster, keys["shop"]))
+        expected["starts"] = asyncio.run(run_jobs(cluster, keys["shop"]))
+        asyncio.run(cause_throttling(cluster))
         cause_incidents(cluster, keys["shop"])
         keys["limited"] = asyncio.run(cause_refusal(cluster))
-        run_scheduled_job(cluster.url, keys["shop"])
-        expected = {"keys": keys, "agent": reload_agent(cluster), "voters": asyncio.run(voters_of(cluster))}
+        expected |= {"agent": reload_agent(cluster), "voters": asyncio.run(voters_of(cluster))}
         command("backup", "cluster.backup", **cluster.environment)
         expected["cluster"] = asyncio.run(contents(cluster.url, keys))
     expected["machine"] = machine
     expected["history"] = keep_history(data)
-    (joined,) = (file.parent for file in data.glob("*/joined"))
     nodes = {1: data / "node-1", 2: data / "node-2", 3: data / "node-3", 4: joined}
     replace_disk(data, nodes, [set(each) for each in expected["voters"]])
     expected["trimmed"] = trim_audit([nodes[node] for node in expected["voters"][0]])
+    make_sweep_due(nodes.values())  # A test would otherwise meet a sweep only from the next period on.
 
     with initialized(with_settings(Path("founded"))) as (url, result):
         fill_with_sdk(url, result["api_key"], PREFIXES[0])

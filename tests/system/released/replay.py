@@ -26,6 +26,8 @@ LIMITS = {
     "HISTORY_BYTES_MAX": limits,
     "MOVE_BYTES_MAX": limits,
     "MOVE_ROWS_MAX": limits,
+    "MOVE_SCANNED_ROWS_MAX": limits,
+    "MOVE_SLOT_BYTES_MAX": limits,
     "MOVE_SLOT_ROWS_MAX": limits,
     "REQUEST_IDS_MAX": limits,
     "PAUSED_WAITERS_MAX": limits,

@@ -51,6 +51,14 @@ FURTHER_PORTS = [PORTS[-1] + port_offset(process) for process in (2, 3)]
 """The ports of that machine's further processes."""
 SCHEDULED_JOB = "jobs/scheduled"
 """The name of a job with a cron schedule, which the samples have from 0.12.0 on."""
+FAILED_JOB, RUNNING_JOB = "jobs/failed", "jobs/running"
+"""The names of two more jobs, which the samples have from 0.13.0 on."""
+KEPT_NAMES = [f"kept/{number}" for number in range(12)]
+"""The names that have had a holder and a checkpoint since before the cluster grew. Some are therefore stragglers."""
+SAVED_NAMES = [f"saved/{number}" for number in range(12)]
+"""The names that had a checkpoint and no holder at that time. The samples have both lists from 0.13.0 on."""
+LAST_SAVE = 5
+"""The sequence number with which the holders of the kept names have saved their checkpoints."""
 PAUSED_NAMES = ["{large}/0", "{large}/rejected"]
 """A name that was offered before its tenant was paused, and one whose acquire the pause has rejected."""
 
@@ -139,6 +147,26 @@ async def rows(url: str, key: str, names: list[str]) -> dict[str, Any]:
     return json.loads(msgspec.json.encode(found))
 
 
+async def checkpoints_of(url: str, key: str, names: list[str]) -> dict[str, Any]:
+    """Return the data of each name's checkpoint, its token and whether it is restored, as JSON values."""
+    async with holdfast.connect(url, key, timeout=60) as client:
+        found = {name: (await client.get(name)).checkpoint for name in names}
+    return {name: each and [each.data.decode(), each.token, each.restored] for name, each in found.items()}
+
+
+async def jobs_of(admin: holdfast.admin.Admin, prefix: str) -> dict[str, Any]:
+    """Return the last outcome of each job of the tenant ``shop``, whether it is running, and its run's window."""
+    page = await admin.jobs("shop", prefix)
+    assert not page.missing_groups
+    return {job.name: [job.outcome, job.running, job.window_ms] for job in page.jobs}
+
+
+async def count_stragglers(admin: holdfast.admin.Admin) -> int:
+    """Return the number of stragglers, once the leaders of all shard groups have reported theirs."""
+    state = await admin.wait_until(lambda state: all(each.stragglers is not None for each in state.groups[1:]), 60)
+    return sum(group.stragglers or 0 for group in state.groups)
+
+
 async def refused_sessions(admin: holdfast.admin.Admin) -> int:
     """Return the number of sessions that the quota of the tenant ``limited`` has refused."""
     return (await anext(admin.usage("limited"))).refusals.get("sessions", 0)
@@ -171,6 +199,11 @@ async def contents(url: str, keys: dict[str, str]) -> dict[str, Any]:
         if "limited" in keys:  # The samples have the following from 0.12.0 on.
             found |= await rows(url, keys["shop"], [SCHEDULED_JOB])
             found["refused"] = await refused_sessions(admin)
+        if "sign-up" in keys:  # The samples have the following from 0.13.0 on.
+            found |= await rows(url, keys["shop"], [*KEPT_NAMES, FAILED_JOB, RUNNING_JOB])
+            found["checkpoints"] = await checkpoints_of(url, keys["shop"], KEPT_NAMES + SAVED_NAMES)
+            found["jobs"] = await jobs_of(admin, "jobs/")
+            found["roles"] = {key.name: key.role for key in (await admin.tenant("operator")).keys}
     return json.loads(msgspec.json.encode(found))
 
 

@@ -7,7 +7,6 @@ from contextlib import closing
 
 import pytest
 
-import holdfast.admin
 from holdfast_common.protocol.levels import SERVING_LEVEL
 
 from .crashes import GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster, unpack_crashes
@@ -93,14 +92,9 @@ def test_cluster_killed_during_a_slot_move_completes_it_and_loses_nothing(versio
         highest = max(grant["token"] for grant in expected["grants"])
         for name in expected["moving"][step]:
             assert cluster.post("/v1/acquire", name=name, ttl_ms=HOUR_MS, wait_ms=10_000)["token"] > highest
-        state = asyncio.run(settled(cluster))
+        state = asyncio.run(cluster.settled())
         assert state.settled, state.waiting
         assert [group.slots > 0 for group in state.groups] == [False, True, True, True]
         assert_is_whole(cluster, expected)
         take_over_with_the_session(cluster, expected)
         assert_all_replicas_are_raised(cluster, groups=4)
-
-
-async def settled(cluster):
-    async with holdfast.admin.connect(cluster.url, cluster.keys["operator"], timeout=60) as admin:
-        return await admin.wait_until_settled(timeout=180)
