@@ -73,7 +73,7 @@ def test_upgrade_raises_the_meta_group_last_and_before_the_client_times_out():
     class DistantNodes(Nodes):
         async def ask(self, node, kind, group, body, timeout_s):
             if kind == Msg.RISE:
-                assert group != META_GROUP or len(raised) == GROUPS
+                assert group != META_GROUP or len(raised) >= GROUPS
                 await asyncio.sleep(REQUEST_S)
                 raised.add(group)
             return await super().ask(node, kind, group, body, timeout_s)

@@ -101,7 +101,7 @@ class Groups:
 
     @property
     def cluster_level(self) -> int:
-        """The level that all groups have reached, or 0 if it is not known. An upgrade raises the meta group last."""
+        """The meta group's level, or 0 if it is not known. Only groups added during an upgrade rise after it."""
         return self._dispatches[META_GROUP].level if META_GROUP in self._dispatches else 0
 
     @property
