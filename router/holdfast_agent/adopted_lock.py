@@ -119,6 +119,10 @@ class AdoptedLock(HeldLock):
     def until_ms(self) -> float:
         return 0.0 if self._state in (Adoption.EXPIRED, Adoption.ENDED) else self._until_ms
 
+    @property
+    def ttl_ms(self) -> int:
+        return self._ttl_ms
+
     def check_held(self) -> bool:
         if 0 < self.until_ms <= self.upstream.core.clock():
             self._expect_hand_over()

@@ -149,6 +149,10 @@ class OwnLock(HeldLock):
     def until_ms(self) -> float:
         return self.hold.until_ms
 
+    @property
+    def ttl_ms(self) -> int:
+        return self.hold.ttl_ms
+
     def check_held(self) -> bool:
         self.hold.check_expiry()
         return self.hold.until_ms != 0

@@ -141,6 +141,25 @@ def test_stopped_process_loses_its_lock_within_twice_the_ttl(machine, kind, ttl_
         wire.answer()
 
 
+@pytest.mark.parametrize("ttl_s", [10, 30, 60])
+@pytest.mark.parametrize("kind", ["own", "reclaimed"])
+def test_renewal_that_an_outage_delays_does_not_extend_that_time(machine, kind, ttl_s):
+    wire = machine.process()
+    token = held(wire, ttl_ms=ttl_s * 1000).token
+    if kind == "reclaimed":
+        machine = after_a_crash(machine)
+        wire = machine.process()
+        wire.ask(AgentMsg.CLAIM, Claim("first", [ClaimedHold(A, token, ttl_s * 1000)]))
+        machine.settle()
+    stay_stopped(machine, wire, ttl_s * 6 // 10)
+    for _ in range(ttl_s * 6 // 10):
+        machine.world.step(1_000)  # No message arrives.
+        machine.world.flush()
+        wire.process.set_stopped(wire.process.may_be_stopped)
+    stay_stopped(machine, wire, ttl_s * 8 // 10)
+    assert machine.world.counts()["held"] == 0
+
+
 @pytest.mark.parametrize("ttl_s", [1, 2, 3, 10, 60])
 def test_waiters_of_a_stopped_process_are_abandoned_within_twice_their_ttl(machine, ttl_s):
     held(machine.process("holder"), ttl_ms=HOUR_MS)
