@@ -112,7 +112,7 @@ ON_REQUEST = {
     ),
     "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "soak": Benchmark(26, "loadtests.soak --seconds 1480 --rate 10"),
-    "aging": Benchmark(25, "loadtests.soak --connections 100000"),
+    "aging": Benchmark(55, "loadtests.soak --connections 200000"),
     "features": Benchmark(3, "loadtests.features --groups 15"),
     "checkpoints": Benchmark(2, "loadtests.checkpoints"),
 }

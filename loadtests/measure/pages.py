@@ -68,8 +68,7 @@ SELECTED_ROWS = {
 }
 """A column, and its cells in the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
 NOTES = {
-    ("aging", "9c9e169513cf+changes"): "Of the router's 5.6 MiB, only 0.6 are live objects. The rest is fragmentation "
-    "within the memory that it needs at each peak, and that peak is level. Other tests ran beside it.",
+    ("aging", "7b59dfef7807"): "Other tests ran beside it.",
     ("soak", "f1bde6fd6fa8"): "Other tests ran beside it at a low priority.",
     ("keepalives", "5be8ada7fda7"): "It predates the wider tick, so its clients shared fewer log entries than today's.",
     ("overload", "5be8ada7fda7"): "The quiet tenant then ran in the load's process, so its p99 over gRPC includes the "

@@ -27,9 +27,9 @@ def results_of(
             {"sdk hold": count // 10, "http hold": count - count // 10},
             {process: msgspec.structs.replace(Usage(100, 50, 5), **{resource: curve(count)})},
         )
-        for count in range(5000, 100_001, 5000)
+        for count in range(5000, 200_001, 5000)
     ]
-    return Results(100_000, rounds, {"http hold": 9}, {"http hold": "a timeout"}, leader_changes=20, exports=100)
+    return Results(200_000, rounds, {"http hold": 9}, {"http hold": "a timeout"}, leader_changes=20, exports=100)
 
 
 def failures(results: Results) -> str:
@@ -37,13 +37,13 @@ def failures(results: Results) -> str:
 
 
 LEVEL: dict[str, tuple[str, str, Curve]] = {
-    "cache that fills in the first half": ("router", "memory", lambda count: min(count, 50_000) / 100),
+    "cache that fills in the first half": ("router", "memory", lambda count: min(count, 100_000) / 100),
     "sawtooth": ("router", "memory", lambda count: 100 + count % 15_000 / 2000),
     "threads that come and go": ("node 1", "threads", lambda count: 3 + count % 3),
 }
 GROWING: dict[str, tuple[str, str, Curve]] = {
     "120 bytes for each connection": ("router", "memory", lambda count: 4000 + count * 120 / 2**20),
-    "leak that begins late": ("agent", "memory", lambda count: max(count - 85_000, 0) / 1000),
+    "leak that begins late": ("agent", "memory", lambda count: max(count - 170_000, 0) / 1000),
     "leak into memory that was free": ("router", "live", lambda count: 80 + count / 5000),
     "fragmentation": ("node 1", "pinned", lambda count: 100 + count / 2000),
     "leak below scattered peaks": ("router", "memory", lambda count: count / 3000 + count % 15_000 / 1000),
@@ -70,8 +70,8 @@ def test_node_may_grow_for_clients_only_until_it_forgets_them(rate: int, passes:
     ("fields", "why"),
     [
         ({"rounds": []}, "0 connections were served"),
-        ({"connections": 200_000}, "at least 200,000 wanted"),
-        ({"failed": {"http hold": 901}}, "http hold failed 901 times, last with a timeout"),
+        ({"connections": 300_000}, "at least 300,000 wanted"),
+        ({"failed": {"http hold": 1801}}, "http hold failed 1,801 times, last with a timeout"),
         ({"leader_changes": 0}, "0 forced changes"),
         ({"exports": 0}, "0 accepted exports"),
         ({"troubles": ["router.log has a traceback"]}, "router.log has a traceback"),
@@ -89,7 +89,7 @@ def test_short_run_serves_every_use_and_fails_for_its_length(tmp_path: Path) -> 
         command = [sys.executable, "-m", "loadtests.soak", *words, str(tmp_path)]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         assert done.returncode == 1
-        assert "600 connections were served, at least 100,000 wanted" in done.stdout, done.stdout + done.stderr
+        assert "600 connections were served, at least 200,000 wanted" in done.stdout, done.stdout + done.stderr
     results = msgspec.json.decode((tmp_path / RESULTS).read_bytes(), type=Results)
     assert results.troubles == []
     assert results.rounds[-1].served.keys() == set(map(" ".join, USES))

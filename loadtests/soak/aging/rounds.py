@@ -7,7 +7,7 @@ import os
 import resource
 import tempfile
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -127,7 +127,9 @@ class _Aging:
         for number in range(READINGS):
             await asyncio.sleep(READING_GAP_S if number else REST_S)
             for name, process in self._processes.items():
-                readings[name].append(await asyncio.to_thread(self._heaps.read, process.pid, with_types=with_types))
+                with suppress(ConnectionResetError):  # A forked copy of a process with threads can crash.
+                    heap = await asyncio.to_thread(self._heaps.read, process.pid, with_types=with_types)
+                    readings[name].append(heap)
         return {name: min(heaps, key=lambda heap: heap.live) for name, heaps in readings.items()}
 
     def _measure(self, served: dict[str, int], heaps: dict[str, Heap]) -> None:

@@ -15,8 +15,9 @@ from loadtests.soak.growth import MIB
 from loadtests.soak.verdict import Check
 
 RESULTS: Final = "aging.json"
-CONNECTIONS_MIN: Final = 100_000
-"""The fewest connections that pass. With fewer, the first half is too short to fill the servers' bounded state."""
+CONNECTIONS_MIN: Final = 200_000
+"""The fewest connections that pass. The first half must fill the servers' bounded state, and cover the first 80,000
+connections, in which most of the router's fragmentation arises."""
 FAILED_RATIO_MAX: Final = 0.01
 """The fraction of each use that may fail. The callers do not retry, not even during an election."""
 MIB_PER_CONNECTION_MAX: Final = 1 / 10_000
