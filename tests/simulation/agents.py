@@ -479,8 +479,11 @@ class Program:
                 for ask in self._asks[earlier:]:
                     self._watch.changed_nothing(ask.who)
             raise
-        except (QuotaExceeded, AlreadyHeld, CapacityMismatch):
-            self._asks[-1].rejected()
+        except (QuotaExceeded, AlreadyHeld, CapacityMismatch) as error:
+            if self._asks[-1].was_cancelled_for(error):
+                self._failed(self._asks[-1])
+            else:
+                self._asks[-1].rejected()
             raise
         except LockLost:
             self._asks[-1].gone()

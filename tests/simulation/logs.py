@@ -29,6 +29,7 @@ from holdfast_common.protocol.frames import (
     Kind,
     Mode,
     Reason,
+    Status,
     decode_raw_list,
 )
 from holdfast_common.protocol.levels import SERVING_LEVEL
@@ -336,6 +337,11 @@ class Logs:
                 why = self._refused.get(bytes(raw))
                 if why is not None:
                     self._violate("what is rejected never happens", f"group {group}, entry {index}, refused as: {why}")
+        self._watch.accepted.update(
+            (each.name, each.options.metadata.decode(errors="replace"))
+            for each in operations
+            if each.kind == Kind.ACQUIRE and each.status in (Status.OK, Status.QUEUED)
+        )
         names = {event.name for event in result.events} | {each.name for each in operations}
         steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
         if (slots := self.pools.slots_of(group)) is not None:

@@ -29,6 +29,7 @@ from tests.simulation.shrink import shrink
 from tests.simulation.workload import SdkWorker
 
 SAVED = {
+    "queued-acquire-meets-full-queue": "a place from before an outage is cancelled when a full queue ends the wait",
     "step-of-move-is-lost": "a move goes on soon although a small step gets no reply over an open connection",
     "slow-follower-is-briefly-faster": "a slow leader stays although a follower's slow disk is faster for seconds",
     "balancer-misses-new-leader": "a group gets its quota shares although the announcement of its leader is lost",

@@ -203,8 +203,11 @@ class SdkWorker:
         except Unavailable:
             ask.unavailable()
             raise
-        except (QuotaExceeded, AlreadyHeld, CapacityMismatch):
-            ask.rejected()
+        except (QuotaExceeded, AlreadyHeld, CapacityMismatch) as error:
+            if ask.was_cancelled_for(error):
+                ask.taken_back()
+            else:
+                ask.rejected()
             raise
         except SessionLost:
             ask.gone()
