@@ -68,3 +68,14 @@ def test_close_leaves_a_broken_lock_to_the_worker_that_has_renewed_it(agent, wor
 
     close(agent, [(name, renew)], pass_on_and_break)
     assert worker.try_lock(name) is None
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_close_waits_for_the_responses_to_releases_that_other_tasks_have_begun(agent, worker, count):
+    names = [unique_text() for _ in range(count)]
+    async with holdfast.connect(f"holdfast+unix://{agent.path}", agent.key, held_by="agent") as client:
+        locks = [await client.lock(name, ttl=LONG_S).acquire() for name in names]
+        releases = asyncio.gather(*(lock.release() for lock in locks))
+        await asyncio.sleep(0)
+    await releases
+    assert not any(worker.get(name).held for name in names)

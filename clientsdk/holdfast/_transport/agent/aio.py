@@ -19,8 +19,8 @@ from holdfast._transport.forgotten import RECHECK_S
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent.hold import REFRESH_AFTER_FRACTION, AgentHold
-from holdfast.core.agent.pool import Connection, Step
-from holdfast.core.base_hold import HELD, Listener
+from holdfast.core.agent.pool import RETRY_MS, Connection, Step
+from holdfast.core.base_hold import HELD, RELEASING, Listener
 from holdfast.core.client import LOOK_MS
 from holdfast.core.expiry import THIS_PROCESS, expiry_text
 from holdfast.core.lease import RENEWALS_PER_TTL
@@ -166,12 +166,19 @@ class AsyncAgentTransport:
     def close(self, closer: Closer | None) -> Awaitable[object]:
         """Start releasing all locks, and return what to await for the responses."""
         core = self.core
-        futures = [self._start_as_future(core.close(closer))]
+        releasing = [hold for hold in core.held.values() if hold.state is RELEASING]
+        futures = [self._start_as_future(step) for step in (core.close(closer), self._wait_for_releases(releasing))]
         releasable = [(key, hold) for key, hold in core.held.items() if not (hold.outlives_loss or hold in core.spared)]
         for key, hold in releasable[1:]:  # The core releases one lock after another, which may take too long.
             release = core.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), core.timeout_ms, hold)
             futures.append(self._start_as_future(release))
         return asyncio.gather(*futures)
+
+    async def _wait_for_releases(self, holds: list[AgentHold]) -> None:
+        """Keep the shared stream open for the program's own releases, which end by the client's ``timeout``."""
+        for hold in holds:
+            while hold.state is RELEASING:
+                await self.pause(RETRY_MS)
 
     def _start_as_future(self, work: Awaitable[object]) -> asyncio.Future[None]:
         """Start ``work`` as a step, and return a future for its end."""
