@@ -17,7 +17,7 @@ from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import OFFER
 
 from .moves import within
-from .mutant import Mutant, Promise, Selection, Simulation, patch
+from .mutant import Mutant, Promise, Selection, patch
 
 _TRACES = "tests/shard/machine/test_model.py::test_machine_matches_reference_on_random_traces"
 _MODEL = Selection((f"{_TRACES}[checkpoints_trace-20]", f"{_TRACES}[checkpoints_trace-100]"))
@@ -126,9 +126,7 @@ MUTANTS = (
     _mutant("an equal number saves other data", _forgets_number(lambda hold, sequence: sequence == hold.last_save)),
     _mutant("a deletion forgets the number", _forgets_number(lambda hold, _: hold.lock.mark(CHECKPOINT) is None)),
     _mutant("a snapshot lacks the number", patch(row_encoder, "_hold_row", _row_without_number)),
-    _mutant(
-        "the SDK sends saves side by side", patch(checkpoint, "ALONE", int(Kind.MARK)), _PLANS, Simulation("locks"),
-    ),
+    _mutant("the SDK sends saves side by side", patch(checkpoint, "ALONE", int(Kind.MARK)), _PLANS),
     _mutant("the SDK loads only once", _loads_once, _PLANS),
     _mutant("a view has one among its marks", _views_with(_among_marks)),
     _mutant(

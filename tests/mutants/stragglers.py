@@ -137,7 +137,7 @@ MUTANTS = (
         patch(Ownership, "redirect", lambda _, tenant, slot, name: (hash_of(tenant, name), SLOT_OWNER)), _MODEL,
     ),
     _mutant("a snapshot lacks them", Promise.ALIKE, patch(writer, "_ownership_chunks", lambda _: []), _MODEL),
-    _mutant("request ids stay behind", Promise.ONCE, patch(Transfer, "_export_requests", lambda *_: [])),
+    _mutant("request ids stay behind", Promise.ONCE, patch(Transfer, "_export_requests", lambda *_, **__: [])),
     _mutant(
         "an old copy replaces a request id", Promise.ONCE,
         patch(RequestIds, "add_copy", lambda self, record, _: self.add(record)),

@@ -65,6 +65,15 @@ class _User:
         if all(save.has_effect for save in saves):
             self._reached("concurrent saves acknowledged")
 
+    async def save_in_two_tasks(self) -> None:
+        """Save repeatedly from two tasks, so that one save begins while another is on its way."""
+
+        async def repeat(delay_s: float) -> None:
+            await asyncio.sleep(delay_s)
+            await self.act(["save"] * 5)
+
+        await asyncio.gather(repeat(0), repeat(self._chance.uniform(0, 0.005)))
+
     async def save_impatiently(self) -> None:
         """Give up a save, and make the next one at once."""
         try:

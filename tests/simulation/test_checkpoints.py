@@ -46,6 +46,11 @@ def test_holders_of_every_interface_take_turns_on_one_checkpoint() -> None:
     )
 
 
+def test_saves_of_two_tasks_take_effect_in_the_order_of_their_calls() -> None:
+    saves = _turns("hold", checkpoints=("save_in_two_tasks",) * 10, ttl=10.0)
+    _check(Client(True, (saves,)), reaches=("checkpoint saved through the SDK",))
+
+
 def test_holder_whose_lock_is_taken_saves_no_more() -> None:
     saves = ("save",) * 150
     _check(

@@ -473,6 +473,18 @@ def test_record_that_returns_unchanged_does_not_undo_what_its_request_has_done_s
     assert a.two.acquire(NAME, steal=True, request=REQUEST).status == Status.NOT_HELD
 
 
+def test_copy_of_a_record_from_below_level_11_does_not_undo_what_its_request_has_done_since(pool) -> None:
+    """Such a record does not tell its name, so a copy leaves with the slot although its name stays."""
+    a = pool.groups[0] = Group(slots=tuple(range(2, SLOTS)), level=SPLIT_SLOTS_LEVEL - 1)
+    token = a.one.acquire(NAME, steal=True, request=REQUEST).token
+    a.control(SPLIT_SLOTS_LEVEL)
+    pool.move(1, 2)
+    a.one.release(NAME, token)
+    pool.groups[1].pass_time(1)
+    pool.move(2, 1)
+    assert a.two.acquire(NAME, steal=True, request=REQUEST).status == Status.NOT_HELD
+
+
 def test_records_of_a_name_that_stays_do_not_displace_those_of_the_target(pool, a, b, monkeypatch) -> None:
     monkeypatch.setattr(limits, "REQUEST_IDS_MAX", 4)
     a.one.release(FREE, a.one.acquire(FREE, request=REQUEST).token)
