@@ -26,7 +26,10 @@ class ListRuns(ListLockRecords, frozen=True, tag="job.runs", forbid_unknown_fiel
 
 
 class JobInfo(Struct, frozen=True):
-    """A job and its latest run. The times are Unix milliseconds, and are accurate to about a second."""
+    """A job and its latest run. The times are Unix milliseconds, and are accurate to about a second.
+
+    A start can be up to 10 s late after many tenants were created at once.
+    """
 
     name: str
     """The lock name."""
