@@ -112,3 +112,29 @@ async def test_task_does_not_wait_for_its_own_revoked_grant(holdfast_sim, client
     await (enter(lock) if again is None else HELPERS[again](lock.acquire()))
     if is_in_copy:
         await holder
+
+
+@each_helper
+async def test_task_that_the_holder_awaits_does_not_free_the_revoked_grant(holdfast_sim, client, helper):
+    lock = client.lock("a", ttl=TTL_S, wait=5)
+    await helper(lock.acquire())
+    await revoke(holdfast_sim)
+    async with holdfast_sim.skipping():
+        with pytest.raises(LockTimeout):
+            await asyncio.gather(enter(lock))
+
+
+@each_helper
+async def test_task_finds_its_own_revoked_grant_among_those_of_many_others(holdfast_sim, client, helper):
+    permits = client.semaphore("a", 40, ttl=TTL_S, wait=5)
+    await helper(permits.acquire())
+    first = await start_holder(permits, helper)
+    await permits.release()
+    await helper(permits.acquire())
+    others = [first, *[await start_holder(permits, helper) for _ in range(38)]]
+    await revoke(holdfast_sim)
+    await permits.acquire()
+    for holder, may_release in others:
+        may_release.set()
+        with pytest.raises(LockLost):
+            await holder

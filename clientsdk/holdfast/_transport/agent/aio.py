@@ -177,7 +177,8 @@ class AsyncAgentTransport:
     async def _wait_for_releases(self, holds: list[AgentHold]) -> None:
         """Keep the shared stream open for the program's own releases, which end by the client's ``timeout``."""
         for hold in holds:
-            while hold.state is RELEASING:
+            # A release from an earlier event loop has lost its stream, and never ends.
+            while hold.state is RELEASING and self._stream is not None and self._stream.is_open:
                 await self.pause(RETRY_MS)
 
     def _start_as_future(self, work: Awaitable[object]) -> asyncio.Future[None]:
