@@ -1,6 +1,7 @@
 """A client that is closed just after its connection broke reconnects to release its locks."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -29,6 +30,23 @@ async def test_close_after_a_reset_releases_the_locks(service, has_noticed):
         await lost.wait()
     await client.close()
     await until(lambda: (service.counts()["held"], service.counts()["sessions"]) == (0, 0))
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+@pytest.mark.parametrize("is_lazy", [False, True])
+async def test_close_after_a_reset_delivers_a_release_for_which_no_task_waits(service, is_lazy, has_noticed):
+    client = await holdfast.connect(service.url, KEY)
+    lock = await client.lock("a", ttl=600, **({"release": "lazy"} if is_lazy else {})).acquire()
+    lost = asyncio.Event()
+    client.on_connection(lambda _: lost.set())
+    service.cut()
+    if has_noticed:
+        await lost.wait()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await lock.release()
+    await client.close()
+    await until(lambda: service.counts()["held"] == 0)
 
 
 async def test_close_of_a_threaded_client_after_a_reset_releases_the_locks(service):
