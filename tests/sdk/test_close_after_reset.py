@@ -49,6 +49,20 @@ async def test_close_after_a_reset_delivers_a_release_for_which_no_task_waits(se
     await until(lambda: service.counts()["held"] == 0)
 
 
+async def test_close_does_not_wait_for_a_connection_because_of_an_acquire_that_was_never_sent(service):
+    client = await holdfast.connect(service.url, KEY)
+    await (await client.lock("a").acquire()).release()
+    lost = asyncio.Event()
+    client.on_connection(lambda _: lost.set())
+    await service.stop()
+    await lost.wait()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.05):
+            await client.lock("a").acquire()
+    async with asyncio.timeout(10):
+        await client.close()
+
+
 async def test_close_of_a_threaded_client_after_a_reset_releases_the_locks(service):
     loop = asyncio.get_running_loop()
 
