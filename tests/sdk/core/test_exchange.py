@@ -314,6 +314,7 @@ def test_client_registers_again_after_the_group_has_forgotten_it(world: World, p
 
 def test_queued_operations_of_old_registration_do_not_affect_new_one(world: World, peer: Peer) -> None:
     """A cancel names a sequence number, which belongs to a different acquire after a new registration."""
+    peer.core.may_be_copied = False  # As in a router. Another client drops its number after such a pause by itself.
     world.step(CLIENT_IDLE_MS + 1000)
     doomed = [peer.lock(name_in(1, f"doomed{n}")) for n in range(2)]
     for lock in doomed:
@@ -332,6 +333,7 @@ def test_queued_operations_of_old_registration_do_not_affect_new_one(world: Worl
 
 
 def test_cancel_from_old_registration_does_not_cancel_new_acquire(world: World, peer: Peer) -> None:
+    peer.core.may_be_copied = False
     world.step(CLIENT_IDLE_MS + 1000)
     doomed = [peer.lock(name_in(1, f"doomed{n}")) for n in range(2)]
     for lock in doomed:
