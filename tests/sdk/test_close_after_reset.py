@@ -49,6 +49,36 @@ async def test_close_after_a_reset_delivers_a_release_for_which_no_task_waits(se
     await until(lambda: service.counts()["held"] == 0)
 
 
+async def test_close_after_a_reset_takes_a_waiter_out_of_the_queue(service, other):
+    client = await holdfast.connect(service.url, KEY)
+    await other.lock("a", ttl=600).acquire()
+    waiting = asyncio.create_task(client.lock("a", ttl=600).acquire())
+    await until(lambda: service.counts()["waiters"] == 1)
+    lost = asyncio.Event()
+    client.on_connection(lambda _: lost.set())
+    service.cut()
+    await lost.wait()
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    await client.close()
+    await until(lambda: service.counts()["waiters"] == 0)
+
+
+async def test_close_after_a_reset_delivers_the_end_of_a_claim(service):
+    client = await holdfast.connect(service.url, KEY)
+    await client.offer("work/a")
+    claim = await client.claim_any(prefix="work/", ttl=600).acquire()
+    lost = asyncio.Event()
+    client.on_connection(lambda _: lost.set())
+    service.cut()
+    await lost.wait()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await claim.done()
+    await client.close()
+    await until(lambda: service.counts()["held"] == 0)
+
+
 async def test_close_does_not_wait_for_a_connection_because_of_an_acquire_that_was_never_sent(service):
     client = await holdfast.connect(service.url, KEY)
     await (await client.lock("a").acquire()).release()
