@@ -293,7 +293,8 @@ class BaseHold(LineHold):
 
     def release_overdue(self) -> None:
         """Release a grant that has exceeded its ``max_duration``, unless its holder has released or shared it."""
-        if self.state is LOST and not (self._is_released or self.is_id_exposed):
+        # A closing client runs this timer early, while the holder may still be working.
+        if self.state is LOST and not (self._is_released or self.is_id_exposed or self.core.closing):
             self._is_released = True
             self.release_grant()
 

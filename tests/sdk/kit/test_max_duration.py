@@ -120,6 +120,18 @@ def test_lock_delay_follows_the_loss(holdfast_sync_sim):
     assert client.try_lock("a")
 
 
+def test_close_does_not_shorten_the_lock_delay_of_a_block_that_has_exceeded_the_limit(holdfast_sync_sim):
+    client, other = holdfast.sync.connect(), holdfast.sync.connect()
+    with pytest.raises(LockLost), client.lock("a", ttl=30, max_duration=5, lock_delay=10):
+        holdfast_sync_sim.advance(6)
+        client.close()
+        holdfast_sync_sim.advance(1)
+        is_held = other.get("a").held
+    assert is_held
+    holdfast_sync_sim.advance(40)
+    assert other.try_lock("a")
+
+
 def test_session_loses_all_holds_of_the_name_and_keeps_other_names(holdfast_sync_sim):
     client = holdfast.sync.connect()
     session = client.session()
