@@ -1,5 +1,6 @@
 """Tests for the locks and pending calls that a real agent leaves to the next one."""
 
+import asyncio
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -146,3 +147,23 @@ def test_replaced_agent_sends_no_acquire_to_the_service_when_it_resumes(service,
             first.answer(acquire)
         token, _ = successor.client().acquire(name)
         assert token
+
+
+async def test_client_that_is_closed_while_it_reconnects_through_the_agent_leaves_no_lock_held(service, proxy, agent):
+    """The connection can open while ``close()`` waits for the agent to release the other lock."""
+    names = [f"closing/{number}" for number in range(10)]
+    for name in names:
+        client = await holdfast.connect(f"holdfast+unix://{agent.path}", agent.key, held_by="agent")
+        await client.lock("closing/other", ttl=300).acquire()
+        await client.get(name)
+        is_lost = asyncio.Event()
+        client.on_connection(lambda _, event=is_lost: event.set())
+        proxy.reset()
+        await is_lost.wait()
+        acquire = asyncio.create_task(client.lock_all([name], ttl=300).acquire())
+        await asyncio.sleep(0)
+        await client.close()
+        with pytest.raises(holdfast.ClientClosed):
+            await acquire
+    async with holdfast.connect(service.url, service.api_key) as operator:
+        assert not [name for name in names if (await operator.get(name)).held]
