@@ -89,6 +89,11 @@ class LockLease(Lease):
         """Return why ``token`` was lost, if the loss was reported before the response to the acquire ``seq``."""
         return None
 
+    @property
+    def is_ended_by_owner(self) -> bool:
+        """Whether the program has ended this lease for other locks too, so that its group forgets their losses."""
+        return False
+
 
 class BaseHold(LineHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
@@ -449,6 +454,8 @@ class BaseHold(LineHold):
         assert self._releasing_lease is not None
         # A session may have seen and acknowledged the loss in the meantime, and then the group no longer lists it.
         reason, text = self._releasing_lease.loss_of(self.token, self.seq) or (reason, text)
+        if reason not in PREEMPTION_REASONS and self._releasing_lease.is_ended_by_owner:
+            reason, text = Reason.SESSION_ENDED, "it had ended before its release, and may have been taken"
         if reason in PREEMPTION_REASONS:
             self.reason, self.reason_text = reason, text
             self._finish_release(LockLost(self.name, self.token, reason, text))

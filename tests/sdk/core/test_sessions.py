@@ -5,13 +5,15 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.base_hold import State
+from holdfast.core.call import Call
 from holdfast.errors import (
     AlreadyHeld,
+    LockLost,
     SessionLost,
     Unavailable,
 )
 from holdfast_common.protocol.errors import Code
-from holdfast_common.protocol.frames import Kind, Reason
+from holdfast_common.protocol.frames import Kind, Options, Reason
 from holdfast_common.protocol.limits import WAIT_MS_MAX
 from tests.sdk.core.refusals import accept, refuse
 from tests.sdk.service import name_in
@@ -39,6 +41,27 @@ def test_acquire_that_is_cancelled_and_repeated_while_the_session_opens_is_sent_
     world.settle()
     assert world.kinds() == [Kind.OPEN, Kind.ACQUIRE, Kind.RELEASE]
     assert world.counts()["held"] == 0
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.parametrize("is_client_closed", [False, True])
+def test_release_reports_a_break_although_the_session_ends_before_the_response(
+    world: World, peer: Peer, other: Peer, is_client_closed: bool, is_broken: bool
+) -> None:
+    session = peer.session()
+    lock = held(peer.lock(A, session=session))
+    world.lose_event = lambda event: True
+    if is_broken:
+        Call(other.core, Promise(), int(Kind.FORCE), A, options=Options(now=True))
+        world.settle()
+    released = lock.release()
+    if is_client_closed:
+        peer.core.release_all()
+    else:
+        session.core.end(Promise())
+    world.pass_time(100)
+    assert released.done()
+    assert isinstance(released.error, LockLost if is_broken else type(None))
 
 
 def test_empty_session_is_not_renewed(world: World, peer: Peer) -> None:
