@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION: Final = "0.12.0"
+VERSION: Final = "0.13.0"
 """The version of this source. The build copies it into the package's metadata, which is slow to read."""
 VERSION_CHARS_MAX: Final = 32
 """The most of a client's version that is shown."""
