@@ -20,7 +20,7 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
 from ..integration.running import HOLDFAST
-from .samples import unpack
+from .samples import WITH_SLOT_MOVES, WITH_STRAGGLERS, unpack
 
 CRASHES = Path(__file__).with_name("crashes")
 NODES = (1, 2, 3)
@@ -28,6 +28,13 @@ MOVE_STEPS = ("paused", "exported", "imported")
 """The steps of a slot move after which a cluster was killed. Each is also the name of that cluster's folder."""
 FOLLOWING = "following"
 """The folder of a cluster that was killed between the export and the import of a straggler, from 0.13.0 on."""
+BACKED_UP = ("exported", FOLLOWING)
+"""The folders from which their own release has taken a backup."""
+MOVE_CRASHES = (
+    *((version, step) for version in WITH_SLOT_MOVES for step in MOVE_STEPS),
+    *((version, FOLLOWING) for version in WITH_STRAGGLERS),
+)
+"""The version and the folder of each cluster that was killed during a move."""
 HOUR_MS = 3_600_000
 GATE_TOKEN = 7
 TAIL_NAMES = [f"tail/{number:02}" for number in range(12)]

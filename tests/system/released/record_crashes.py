@@ -35,7 +35,7 @@ from holdfast_common.protocol.names import slot_of
 from tests.support import offline
 from tests.support.polling import wait_until
 
-from .crashes import CRASHES, FOLLOWING, GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster
+from .crashes import BACKED_UP, CRASHES, FOLLOWING, GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster
 from .record_samples import command, hide_host_name, make_sweep_due, without_owner
 from .samples import LAST_SAVE, PORTS, checkpoints_of, jobs_of, reserved_ports
 
@@ -45,7 +45,6 @@ GATES = 1000
 """Enough gates for some of them to be in the slots of any move."""
 LOW_SLOTS = 128
 """The first move takes the lowest slots that one group gives up, and so about a sixth of these."""
-BACKED_UP = ("exported", FOLLOWING)
 STOP_AT_STEP = """
 import json, logging, os, signal
 handle = logging.Logger.handle

@@ -26,9 +26,11 @@ from tests.support.polling import wait_until
 from ..integration.running import HOLDFAST
 
 SAMPLES = Path(__file__).with_name("samples")
-RELEASES = ("0.1.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
+RELEASES = ("0.1.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0")
 WITH_SLOT_MOVES = RELEASES[RELEASES.index("0.5.0") :]
 """The releases that move slots and take backups. Only they have files in ``SAMPLES``."""
+WITH_STRAGGLERS = RELEASES[RELEASES.index("0.13.0") :]
+"""The releases whose data has stragglers, checkpoints, the runs of jobs and an erased tenant."""
 BELOW_SERVING_LEVEL = RELEASES[: RELEASES.index("0.12.0")]
 """The releases whose data a node opens only with the operator's consent."""
 WITH_OFFLINE_RESTORE = WITH_SLOT_MOVES[: WITH_SLOT_MOVES.index("0.12.0") + 1]

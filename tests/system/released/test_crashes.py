@@ -7,10 +7,21 @@ from contextlib import closing
 
 import pytest
 
+import holdfast.admin
 from holdfast_common.protocol.levels import SERVING_LEVEL
+from tests.support.polling import until
 
-from .crashes import GATE_TOKEN, HOUR_MS, MOVE_STEPS, NODES, TAIL_NAMES, Cluster, unpack_crashes
-from .samples import BELOW_SERVING_LEVEL, RELEASES, WITH_SLOT_MOVES, reserved_ports
+from .crashes import FOLLOWING, GATE_TOKEN, HOUR_MS, MOVE_CRASHES, NODES, TAIL_NAMES, Cluster, unpack_crashes
+from .samples import (
+    BELOW_SERVING_LEVEL,
+    RELEASES,
+    WITH_SLOT_MOVES,
+    WITH_STRAGGLERS,
+    checkpoints_of,
+    count_stragglers,
+    jobs_of,
+    reserved_ports,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
@@ -32,6 +43,29 @@ def assert_is_whole(cluster, expected):
     assert {lock["name"]: lock["token"] for lock in session["locks"]} == {
         grant["name"]: grant["token"] for grant in expected["grants"] if grant["session"]
     }
+    if "checkpoints" in expected:
+        asyncio.run(assert_has_checkpoints_and_jobs(cluster, expected))
+
+
+async def assert_has_checkpoints_and_jobs(cluster, expected):
+    saved = expected["checkpoints"]
+    assert await checkpoints_of(cluster.url, cluster.keys["shop"], list(saved)) == saved
+    async with holdfast.admin.connect(cluster.url, cluster.keys["operator"], timeout=60) as admin:
+        assert await jobs_of(admin, "job/") == expected["jobs"]
+
+
+async def release_all_stragglers(cluster, expected):
+    """Check that the recorded stragglers are still behind. Release every lock, and wait until all have followed."""
+    async with holdfast.admin.connect(cluster.url, cluster.keys["operator"], timeout=60) as admin:
+
+        async def have_followed():
+            return not await count_stragglers(admin)
+
+        assert await count_stragglers(admin) >= len(expected["stragglers"])
+        for grant in expected["grants"]:
+            cluster.post("/v1/release", lock_id=grant["lock_id"])
+        await until(have_followed, 120, interval_s=0.5)
+    await assert_has_checkpoints_and_jobs(cluster, expected)
 
 
 def take_over_with_the_session(cluster, expected):
@@ -79,17 +113,18 @@ def test_two_nodes_with_unequal_logs_serve_and_the_third_follows_without_consent
     ("version", "step"),
     [
         pytest.param(version, step, marks=[IN_CI] if (version, step) == (WITH_SLOT_MOVES[0], "exported") else [])
-        for version in WITH_SLOT_MOVES
-        for step in MOVE_STEPS
+        for version, step in MOVE_CRASHES
     ],
 )
 def test_cluster_killed_during_a_slot_move_completes_it_and_loses_nothing(version, step, tmp_path):
     expected = unpack_crashes(version, tmp_path)
-    assert expected["moving"][step], "the slots of the move must have gates"
+    assert expected["moving"][step], "the move must have names"
     with reserved_ports(), closing(Cluster(tmp_path / step, expected["keys"])) as cluster:
         cluster.start_nodes(*NODES, options=consent_for(version))
         cluster.start_router()
         highest = max(grant["token"] for grant in expected["grants"])
+        if step == FOLLOWING:  # This name follows its slot because it was released.
+            expected["grants"] = [each for each in expected["grants"] if each["name"] not in expected["moving"][step]]
         for name in expected["moving"][step]:
             assert cluster.post("/v1/acquire", name=name, ttl_ms=HOUR_MS, wait_ms=10_000)["token"] > highest
         state = asyncio.run(cluster.settled())
@@ -98,3 +133,16 @@ def test_cluster_killed_during_a_slot_move_completes_it_and_loses_nothing(versio
         assert_is_whole(cluster, expected)
         take_over_with_the_session(cluster, expected)
         assert_all_replicas_are_raised(cluster, groups=4)
+
+
+@pytest.mark.parametrize("step", ["exported", FOLLOWING])
+@pytest.mark.parametrize("version", WITH_STRAGGLERS)
+def test_stragglers_of_a_killed_cluster_follow_with_their_checkpoints_once_they_are_free(version, step, tmp_path):
+    expected = unpack_crashes(version, tmp_path)
+    expected["grants"] = [each for each in expected["grants"] if each["name"] not in expected["moving"][step]]
+    with reserved_ports(), closing(Cluster(tmp_path / step, expected["keys"])) as cluster:
+        cluster.start_nodes(*NODES)
+        cluster.start_router()
+        assert_is_whole(cluster, expected)
+        assert asyncio.run(cluster.settled()).settled
+        asyncio.run(release_all_stragglers(cluster, expected))

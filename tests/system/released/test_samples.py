@@ -9,6 +9,7 @@ import sqlite3
 import sys
 from contextlib import closing
 
+import httpx
 import msgspec
 import pytest
 import redis
@@ -21,9 +22,11 @@ from holdfast_common.protocol.batches import pause_request
 from holdfast_common.protocol.history import SURCHARGED, UNCHARGED
 from holdfast_shard.formation import caught_up_groups, load_directory, node_directories
 from holdfast_shard.machine import MetaMachine
+from holdfast_shard.node import sweeps
 from holdfast_shard.node.cluster.known_tokens import TOKENS_FILE, KnownTokens
 from holdfast_shard.node.cluster.late_start import LATE_MARKER_FILE
 from holdfast_shard.node.cluster.members import read_members
+from holdfast_shard.node.serving.service import STAMP_LEAD_S_MAX
 from holdfast_shard.raft.disk import RealDisk
 from holdfast_shard.recorder import integrity
 from holdfast_shard.recorder.channel import FILE
@@ -38,14 +41,23 @@ from .checkout import ROOT
 from .history import served_by
 from .samples import (
     BELOW_SERVING_LEVEL,
+    FAILED_JOB,
+    KEPT_NAMES,
+    LAST_SAVE,
     NAMES,
     PAUSED_NAMES,
     RESTORE_OPTIONS,
+    RUNNING_JOB,
     SAMPLES,
+    SAVED_NAMES,
+    SCHEDULED_JOB,
     WITH_OFFLINE_RESTORE,
     WITH_SLOT_MOVES,
+    WITH_STRAGGLERS,
     audit_numbers,
+    checkpoints_of,
     contents,
+    count_stragglers,
     has_restriction,
     initialized,
     named,
@@ -64,6 +76,7 @@ since_0_7 = pytest.mark.parametrize("expected", PARAMETERS[2:], indirect=True)
 since_0_8 = pytest.mark.parametrize("expected", PARAMETERS[3:], indirect=True)
 since_0_9 = pytest.mark.parametrize("expected", PARAMETERS[4:], indirect=True)
 since_0_11 = pytest.mark.parametrize("expected", PARAMETERS[6:], indirect=True)
+since_0_13 = pytest.mark.parametrize("expected", PARAMETERS[8:], indirect=True)
 
 
 @pytest.fixture(params=PARAMETERS)
@@ -146,6 +159,64 @@ async def test_cluster_starts_with_all_its_locks_marks_tenants_and_replicas(expe
         assert not re.search(
             r'"message": "(ignored|removed an incomplete)|is damaged|"level": "error"', log.read_text()
         )
+
+
+@since_0_13
+@pytest.mark.long
+@pytest.mark.timeout(480)
+async def test_stragglers_keep_their_holders_and_follow_their_slots_with_their_checkpoints(expected, tmp_path):
+    key = expected["keys"]["shop"]
+    headers = {"Authorization": f"Bearer {key}"}
+    with reserved_ports(), LocalCluster(data=tmp_path / "cluster") as cluster:
+        async with cluster.admin() as admin:
+            assert await count_stragglers(admin) == expected["stragglers"]
+            async with httpx.AsyncClient(base_url=cluster.http_url, headers=headers, timeout=60) as http:
+                for handle in expected["handles"].values():
+                    late = {"lock_id": handle, "sequence": LAST_SAVE - 1, "data": "late"}
+                    assert (await http.post("/v1/checkpoint", json=late)).status_code == 409
+                    (await http.post("/v1/release", json={"lock_id": handle})).raise_for_status()
+
+            async def have_followed():
+                return await count_stragglers(admin) <= 3  # The locks of the killed holder stay behind.
+
+            await until(have_followed, 120, interval_s=0.5)
+        assert await checkpoints_of(cluster.url, key, KEPT_NAMES + SAVED_NAMES) == expected["cluster"]["checkpoints"]
+
+
+@since_0_13
+@pytest.mark.long
+@pytest.mark.timeout(480)
+async def test_sweep_keeps_the_contents_and_the_starts_of_jobs_but_no_name_of_the_erased_tenant(expected, tmp_path):
+    data = tmp_path / "cluster"
+
+    def has_erased_names():
+        files = (*data.glob("*/journal-*"), *data.glob("*/snapshot-*"))
+        return any(b"private/" in file.read_bytes() for file in files)
+
+    assert has_erased_names()
+    with reserved_ports():
+        with LocalCluster(data=data):
+            await until(lambda: not any(data.glob(f"*/{sweeps.PREFIX}0")), 120)
+        assert not has_erased_names()
+        with LocalCluster(data=data) as cluster:
+            assert await contents(cluster.url, expected["keys"]) == expected["cluster"]
+            async with cluster.admin() as admin:
+                jobs = (await admin.jobs("shop", "jobs/")).jobs
+            # The recording has just created tenants, which moves a group's time ahead until its next leader.
+            allowed_ms = 1000 * (STAMP_LEAD_S_MAX + 1)
+            assert {job.name: job.started_ms for job in jobs} == pytest.approx(expected["starts"], abs=allowed_ms)
+            with pytest.raises(holdfast.errors.Unauthenticated):
+                await rows(cluster.url, expected["keys"]["erased"], NAMES)
+
+
+@since_0_13
+def test_sample_cluster_and_its_backup_have_checkpoints_jobs_and_the_role_tenants(expected):
+    for found, is_restored in ((expected["cluster"], False), (expected["restored"], True)):
+        saved = {name: (data, restored) for name, (data, _, restored) in found["checkpoints"].items()}
+        assert saved == {name: (name, is_restored) for name in KEPT_NAMES + SAVED_NAMES}
+        assert [found["jobs"][name][0] for name in (SCHEDULED_JOB, FAILED_JOB)] == ["succeeded", "failed"]
+        assert found["jobs"][RUNNING_JOB][1] is not is_restored
+        assert found["roles"]["sign-up"] == "tenants"
 
 
 @until_0_12
@@ -239,7 +310,8 @@ def test_every_field_of_the_agents_reload_state_keeps_its_value(expected, tmp_pa
     agent = msgspec.msgpack.decode(passed.agent, type=SavedAgent)
     assert_includes(named(agent), expected["agent"])
     own = sorted((lock.hold.name, lock.reply is None) for caller in agent.callers for lock in caller.process.own)
-    assert own == [("agent/held", False), ("agent/held", True)]
+    waiters = 2 if expected["version"] in WITH_STRAGGLERS else 1  # The second is held back by a full queue.
+    assert own == [*[("agent/held", False)] * waiters, ("agent/held", True)]
     assert [hold.name for key in agent.keys for hold in key.idle] == ["agent/idle"]
     assert {each.descriptor for caller in agent.callers for each in caller.connections} <= set(passed.others)
 
