@@ -14,6 +14,8 @@ import sys
 import time
 from pathlib import Path
 
+from holdfast_common.servers.log_writer import LogWriter
+
 LOOK_S = 0.001
 
 
@@ -33,13 +35,13 @@ def pause_if_armed(directory: Path, line: str) -> None:
 
 
 def main() -> None:
-    directory, emit = Path(sys.argv[1]), logging.StreamHandler.emit
+    directory, emit = Path(sys.argv[1]), LogWriter.emit
 
-    def emit_and_pause(self: logging.StreamHandler, record: logging.LogRecord) -> None:  # type: ignore[type-arg]  # any stream
+    def emit_and_pause(self: LogWriter, record: logging.LogRecord) -> None:
         emit(self, record)
         pause_if_armed(directory, self.format(record))
 
-    logging.StreamHandler.emit = emit_and_pause  # type: ignore[method-assign]  # injects the pause
+    LogWriter.emit = emit_and_pause  # type: ignore[method-assign]  # injects the pause
     del sys.argv[1:5]
     runpy.run_module("holdfast_shard", run_name="__main__")
 

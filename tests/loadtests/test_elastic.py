@@ -15,7 +15,7 @@ from loadtests.elastic.turns import Turn
 from loadtests.harness.mixed_load import Cycle
 from tests.system.released.checkout import LAST_RELEASE, check_out
 
-IN_CI = ("replace", "replicas")
+IN_CI = ("replace", "replicas", "kill-target")
 
 
 @pytest.mark.long
