@@ -7,9 +7,11 @@ from msgspec.structs import replace
 from holdfast_shard.backup import download, restore
 from holdfast_shard.backup import filter as filtering
 from holdfast_shard.backup.restore import Restore
+from holdfast_shard.founding import requests
 from holdfast_shard.machine.records import Restored
+from tests.support import offline
 
-from .mutant import Apply, Mutant, Promise, Selection, patch
+from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 
 _DOWNLOAD = Selection(("tests/shard/backup/test_download.py",))
 _SIMULATED = Selection(("tests/simulation/test_restores.py",))
@@ -59,5 +61,8 @@ MUTANTS = (
         patch(Restore, "_newer_table", lambda _, table: replace(table, version=1)),
         _STATE,
     ),
-    _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _SIMULATED),
+    _mutant(
+        "a new disk starts from the genesis", Promise.ALIKE,
+        patches(*(patch(module, "FIRST_INDEX", 1) for module in (restore, requests, offline))), _SIMULATED,
+    ),
 )  # fmt: skip

@@ -28,6 +28,16 @@ def test_window_mark_is_accepted_once_and_outlives_the_client_that_set_it(cluste
     assert cluster.client(2).mark("job", WINDOW, 60).status == Status.OK
 
 
+def test_snapshot_in_progress_shows_the_value_that_a_mark_had_at_its_start(cluster: Cluster, one: Client) -> None:
+    one.mark("db", GATE, 5)
+    digest, chunks = cluster.machine.rows_digest(), cluster.machine.export()
+    first = next(chunks)
+    one.mark("db", GATE, 7)
+    restored = LockMachine(GENESIS)
+    restored.restore([first, *chunks])
+    assert restored.rows_digest() == digest != cluster.machine.rows_digest()
+
+
 def test_mark_expiry_is_never_shortened(cluster: Cluster, one: Client) -> None:
     for name, ttl in [("a", 500), ("a", 1000), ("a", 100), ("b", 100), ("b", 0), ("b", 100)]:
         one.mark(name, GATE, 1, ttl)
