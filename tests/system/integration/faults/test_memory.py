@@ -290,6 +290,7 @@ async def test_nodes_with_256_mib_outlive_a_tenant_that_leaves_each_kind_of_stat
             await release_all([locks.pop() for _ in range(3 * AT_ONCE)])
             if not paused:
                 return
+            await asyncio.sleep(3)  # The nodes must check their memory again, or the loop would use up the locks.
 
     async def leak_session() -> holdfast.Session:
         session = client.session(ttl=86_400, metadata=bytes(1024))
