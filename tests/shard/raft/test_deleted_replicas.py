@@ -69,6 +69,20 @@ def test_term_and_vote_outlive_the_replica(restarted: bool) -> None:
     assert (cluster.replica(follower).term, cluster.replica(follower).log.voted_for) == (leader.term, leader.node_id)
 
 
+def test_new_replica_waits_for_the_sync_of_the_vote_that_the_deleted_one_has_written() -> None:
+    cluster = Cluster(2)
+    (follower,) = cluster.elect().host.replicas[1].peers
+    cluster.isolate(follower)
+    cluster.nodes[follower].sync_delay_s = 3.0
+    old = cluster.replica(follower)
+    old.log.setCurrentTerm(old.term + 1, follower)
+    recreate(cluster, follower)
+    cluster.run(1.0)
+    assert not cluster.replica(follower).durability.term_is_durable()
+    cluster.run(6.0)
+    assert cluster.replica(follower).durability.term_is_durable()
+
+
 @pytest.mark.parametrize("restarted", [False, True])
 def test_replica_without_state_does_not_help_to_elect_a_node_that_lacks_a_committed_entry(restarted: bool) -> None:
     cluster, leader, deleted, late = with_snapshots()
